@@ -475,7 +475,12 @@ class TransactionAborted(DefiniteError):
 
 
 class TransactionConflict(TransactionAborted):
-    """Another transaction changed data that this transaction had read. Retry the whole transaction."""
+    """
+    The transaction conflicted with another, which changed data that it had read, for example. Retry it as a whole.
+
+    This includes a database's serialisation failure or deadlock at the commit, for which `reason` is "vote-no". A
+    statement that fails in this process raises the error of its driver or ORM instead.
+    """
 
     code = "transaction-conflict"
     retryable = True

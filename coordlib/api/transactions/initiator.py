@@ -34,6 +34,7 @@ from coordlib.errors import (
     ConditionFailed,
     CoordError,
     TransactionAborted,
+    TransactionConflict,
     TransactionOutcomeUnknown,
     UsageError,
 )
@@ -201,6 +202,9 @@ class TransactionInitiator:
                 orm_error = error.__cause__.for_caller  # what the ORM's own commit would have raised
                 if orm_error:
                     raise orm_error from orm_error.__cause__
+            if error.reason == "vote-no" and self._coordinator.is_conflict(error):
+                # This is the test that `@transactional` uses, so an application's own loop retries the same aborts.
+                raise TransactionConflict(error.message, **error.details) from error.__cause__
             raise
         except UsageError as error:
             raise as_refusal("unsupported", error) from error.__cause__
