@@ -9,18 +9,22 @@ whether the service can commit. See docs/guide/transactions.md.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from types import SimpleNamespace
 from typing import Any, Final
 
 from coordlib import patches
+from coordlib.api.transactions.exports import ExportedCall, note_pool_wait
 from coordlib.contrib.web import HEADER, VOTE_HEADER
 from coordlib.contrib.web.caller import Origins, receive_response
 from coordlib.errors import ConfigError
-from coordlib.patches import Function, Library, Patch, When
+from coordlib.patches import Function, Library, Patch, PrivateName, When
 from coordlib.system import fork
 
 with fork.importing_extra("aiohttp"):
     import aiohttp
+    from aiohttp.tracing import Trace
 
 __all__ = ["ClientMiddleware"]
 
@@ -30,6 +34,13 @@ REQUEST: Final = Patch(
     "ClientSession._request",
     When.CALLER,
     "Keeps coordlib's middleware when a request replaces the session's `middlewares` with its own.",
+)
+TRACES: Final = PrivateName(
+    REQUEST.library,
+    "aiohttp",
+    "ClientRequest._traces",
+    "Holds a request's traces, to which one is added that measures the wait for the pool.",
+    is_essential=False,
 )
 
 _exported: Final[set[aiohttp.ClientRequest]] = set()
@@ -83,7 +94,7 @@ class ClientMiddleware:
         request.headers[HEADER] = call.header
         _exported.add(request)
         try:
-            with call:
+            with call, _measuring_pool_wait(request, call):
                 async with asyncio.timeout(call.timeout):
                     response = await handler(request)
         finally:
@@ -97,6 +108,36 @@ class ClientMiddleware:
             response.close()
             raise
         return response
+
+
+async def _on_queued(_session: object, wait: SimpleNamespace, _details: object) -> None:
+    wait.is_queued = True
+
+
+async def _on_dequeued(_session: object, wait: SimpleNamespace, _details: object) -> None:
+    wait.is_queued = False
+    note_pool_wait(wait.call, has_connection=True)
+
+
+_POOL_SIGNALS: Final = aiohttp.TraceConfig()
+_POOL_SIGNALS.on_connection_queued_start.append(_on_queued)
+_POOL_SIGNALS.on_connection_queued_end.append(_on_dequeued)
+_POOL_SIGNALS.freeze()
+
+
+@contextmanager
+def _measuring_pool_wait(request: aiohttp.ClientRequest, call: ExportedCall) -> Iterator[None]:
+    """Measure how long `request` waits for the connector's pool."""
+    wait = SimpleNamespace(call=call, is_queued=False)
+    trace = Trace(request.session, _POOL_SIGNALS, wait)
+    traces = TRACES.read(request, [])
+    traces.append(trace)
+    try:
+        yield
+    finally:
+        traces.remove(trace)  # a redirect or a retry uses the same list
+        if wait.is_queued:
+            note_pool_wait(call, has_connection=False)
 
 
 def _limit_reads(response: aiohttp.ClientResponse, seconds: float) -> None:

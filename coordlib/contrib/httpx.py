@@ -16,9 +16,9 @@ from collections.abc import Iterable
 from importlib import import_module
 from importlib.util import find_spec
 from types import ModuleType
-from typing import Any
+from typing import Any, Self
 
-from coordlib.api.transactions.exports import ExportedCall
+from coordlib.api.transactions.exports import ExportedCall, note_pool_wait
 from coordlib.contrib.web import HEADER, VOTE_HEADER
 from coordlib.contrib.web.caller import Origins, receive_response
 from coordlib.system import fork
@@ -96,6 +96,38 @@ def _cap_timeouts(timeouts: dict[str, float | None], seconds: float) -> dict[str
     return capped
 
 
+class _PoolWait:
+    """
+    A context manager that measures how long a request waits for the connection pool.
+
+    The wait ends with the first event of httpcore's "trace" extension, because only connections report such events.
+    """
+
+    def __init__(self, request: Any, call: ExportedCall) -> None:
+        self._call = call
+        self._pool_timeout = _library_of(request).PoolTimeout
+        self._given_trace = request.extensions.get("trace")
+        self._has_connection = False
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if isinstance(error, self._pool_timeout) and not self._has_connection:
+            note_pool_wait(self._call, has_connection=False)
+
+    def trace(self, event: str, details: object) -> Any:
+        if not self._has_connection:
+            self._has_connection = True
+            note_pool_wait(self._call, has_connection=True)
+        return None if self._given_trace is None else self._given_trace(event, details)
+
+    async def atrace(self, event: str, details: object) -> None:
+        result = self.trace(event, details)
+        if self._given_trace is not None:
+            await result
+
+
 class Transport(_installed.BaseTransport):  # type: ignore[misc]
     """
     A transport for httpx or httpx2 that propagates the current transaction to other services.
@@ -112,7 +144,8 @@ class Transport(_installed.BaseTransport):  # type: ignore[misc]
     gets no response, the transaction aborts.
 
     Once a service has voted yes, a further request to it raises `UsageError` without being sent, and the transaction
-    aborts. `coordlib.contrib.web.independent_calls` and `coordlib.independent` make exceptions to that rule.
+    aborts. `coordlib.contrib.web.independent_calls` and `coordlib.independent` make exceptions to that rule. A
+    request is also refused if its service depends on whether the server resolves "." and ".." in its path.
 
     Args:
         origins: The services that take part. For services that share a gateway, add each one's path prefix.
@@ -134,8 +167,10 @@ class Transport(_installed.BaseTransport):  # type: ignore[misc]
         call = self._origins.export(request.method, str(request.url))
         if call is None:
             return sender.handle_request(_outgoing(request, None))
-        with call:
-            response = sender.handle_request(_outgoing(request, call))
+        with call, _PoolWait(request, call) as wait:
+            request = _outgoing(request, call)
+            request.extensions["trace"] = wait.trace
+            response = sender.handle_request(request)
         try:
             receive_response(call, response.status_code, response.headers.get(VOTE_HEADER))
         except BaseException:
@@ -164,8 +199,10 @@ class AsyncTransport(_installed.AsyncBaseTransport):  # type: ignore[misc]
         call = await self._origins.aexport(request.method, str(request.url))
         if call is None:
             return await sender.handle_async_request(_outgoing(request, None))
-        with call:
-            response = await sender.handle_async_request(_outgoing(request, call))
+        with call, _PoolWait(request, call) as wait:
+            request = _outgoing(request, call)
+            request.extensions["trace"] = wait.atrace
+            response = await sender.handle_async_request(request)
         try:
             receive_response(call, response.status_code, response.headers.get(VOTE_HEADER))
         except BaseException:

@@ -9,8 +9,10 @@ whether the service can commit. See docs/guide/transactions.md.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from copy import copy
 from typing import Any, TypedDict, Unpack
 
+from coordlib.api.transactions.exports import ExportedCall, note_pool_wait
 from coordlib.contrib.web import HEADER, VOTE_HEADER
 from coordlib.contrib.web.caller import Origins, receive_response
 from coordlib.system import fork
@@ -18,7 +20,7 @@ from coordlib.system import fork
 with fork.importing_extra("requests"):
     import requests
     from requests.adapters import HTTPAdapter
-    from urllib3 import Retry
+    from urllib3 import Retry, Timeout
 
 __all__ = ["Adapter"]
 
@@ -66,7 +68,10 @@ class Adapter(HTTPAdapter):
             return super().send(request, stream, timeout, *args, **options)
         request.headers[HEADER] = call.header
         with call:
-            response = super().send(request, stream, _at_most(timeout, call.timeout), *args, **options)
+            timeout = _at_most(timeout, call.timeout)
+            if self.poolmanager.connection_pool_kw.get("block"):  # otherwise a full pool opens another connection
+                timeout = _PoolTimer(timeout, call)
+            response = super().send(request, stream, timeout, *args, **options)
         del request.headers[HEADER]  # `response.request` would otherwise expose the transaction header
         try:
             receive_response(call, response.status_code, response.headers.get(VOTE_HEADER))
@@ -74,6 +79,27 @@ class Adapter(HTTPAdapter):
             response.close()
             raise
         return response
+
+
+class _PoolTimer(Timeout):
+    """A request's timeout, which also measures the wait for the pool: urllib3 starts it once it has a connection."""
+
+    def __init__(self, timeout: Any, call: ExportedCall) -> None:
+        if isinstance(timeout, Timeout):
+            vars(self).update(vars(timeout))
+        else:
+            connect, read = timeout if isinstance(timeout, tuple) else (timeout, timeout)
+            super().__init__(connect=connect, read=read)
+        # urllib3 starts a clone for each attempt. The clones share this list, so that only the first attempt counts.
+        self._waiting_calls = [call]
+
+    def clone(self) -> Timeout:
+        return copy(self)
+
+    def start_connect(self) -> float:
+        if self._waiting_calls:
+            note_pool_wait(self._waiting_calls.pop(), has_connection=True)
+        return super().start_connect()
 
 
 def _at_most(timeout: Any, seconds: float) -> Any:

@@ -45,10 +45,12 @@ from coordlib.txn.participants import check_all_can_prepare
 from coordlib.txn.service import Status
 from coordlib.txn.work import BRANCHES_MAX
 
-__all__ = ["ExportedCall", "export_gen", "note_callee_failure"]
+__all__ = ["ExportedCall", "export_gen", "note_callee_failure", "note_pool_wait"]
 
 _RESPONSE_GRACE_MS: Final = GRACE_MS / 2
 """How long after the deadline the caller still waits for a response, whose vote may say why the callee was late."""
+
+_POOLED_CONNECTION: Final = "a connection from the HTTP client's pool"
 
 
 def export_gen(scope: Scope | None, name: str, service: str = "", path: str = "") -> OpGen[ExportedCall]:
@@ -107,6 +109,8 @@ class ExportedCall:
         self._callee = Callee(name, scope.work.gtid)
         self._description = f"{self._callee.label} at {service.rstrip('/')}" if service else self._callee.label
         self._began_ms = scope.node.clock()
+        self._pool_wait_ms = 0  # the part of the call's time that is not the callee's; see `note_pool_wait`
+        self._why_unsent = ""
         self._finish_measurement: Finish = ignore_result
 
         # If an earlier call has written in the same service, this one would not see those uncommitted writes, so it is
@@ -145,7 +149,7 @@ class ExportedCall:
     def _note_cause_of_silence(self, error: Exception) -> None:
         """Record why the commit will lack a vote, so that it is reported even if the application catches `error`."""
         # The error's message is left out, because it may contain the URL's query string.
-        why = f"{self._description} has not answered: the request raised {type(error).__name__}"
+        why = self._why_unsent or f"{self._description} has not answered: the request raised {type(error).__name__}"
         self._callee.silence = why  # the message of the commit's error
         self._scope.work.note_veto(why)
         self._scope.work.note_fault(TransactionFault("vote-no", why))
@@ -203,7 +207,8 @@ class ExportedCall:
             raise result.error
 
         # Keep the duration of the call and the reason for a "no", if any, for the message of a later abort.
-        work.note_wait(self._description, self._scope.node.clock() - self._began_ms)
+        work.note_wait(_POOLED_CONNECTION, self._pool_wait_ms)
+        work.note_wait(self._description, self._scope.node.clock() - self._began_ms - self._pool_wait_ms)
         work.note_veto(self.refusal)
         if callee_vote.status == Status.READ_ONLY:  # the callee wrote nothing, and takes no further part
             work.participants.remove(callee)
@@ -225,7 +230,23 @@ class ExportedCall:
         node.component(Coordinator).gtids.invalidate_time()
         detail = f": {callee_reason}" if callee_reason else ""
         why = f"{self._description} did not finish in time{detail}"
+        available_ms = max(0, self._scope.work.expires_ms - self._began_ms)
+        if self._why_unsent:
+            why = self._why_unsent
+        elif self._pool_wait_ms > available_ms / 2:
+            why = f"waiting for {_POOLED_CONNECTION} took {self._pool_wait_ms / 1000:.2f} s, and then {why}"
         return self._scope.work.abort_later("deadline", why, node.clock(), since_ms=self._began_ms)
+
+
+def note_pool_wait(call: ExportedCall, *, has_connection: bool) -> None:
+    """Record that the request has waited for the HTTP client's pool until now, so that the callee is not blamed."""
+    call._pool_wait_ms = call._scope.node.clock() - call._began_ms
+    if not has_connection:
+        call._why_unsent = (
+            f"waiting for {_POOLED_CONNECTION} took {call._pool_wait_ms / 1000:.2f} s, and the request to "
+            f"{call._description} was not sent"
+        )
+        call._callee.silence = call._why_unsent
 
 
 def note_callee_failure(call: ExportedCall) -> None:

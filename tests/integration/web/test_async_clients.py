@@ -181,7 +181,7 @@ def test_the_timeout_of_the_transaction_ends_a_wait(cluster: coordlib.Cluster, l
                 with pytest.raises((httpx.ReadTimeout, TimeoutError) if missing == "body" else TransactionAborted):
                     await request
 
-    with pytest.raises(TransactionAborted, match="with a timeout of 2 s"), cluster.transaction(timeout=2):
+    with pytest.raises(TransactionAborted, match=r"^(?!.*pool).*with a timeout of 2 s"), cluster.transaction(timeout=2):
         asyncio.run(main())
 
 
