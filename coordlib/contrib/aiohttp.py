@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from types import SimpleNamespace
 from typing import Any, Final
 
 from coordlib import patches
@@ -19,12 +18,11 @@ from coordlib.api.transactions.exports import ExportedCall, note_pool_wait
 from coordlib.contrib.web import HEADER, VOTE_HEADER
 from coordlib.contrib.web.caller import Origins, receive_response
 from coordlib.errors import ConfigError
-from coordlib.patches import Function, Library, Patch, PrivateName, When
+from coordlib.patches import Function, Library, Patch, When
 from coordlib.system import fork
 
 with fork.importing_extra("aiohttp"):
     import aiohttp
-    from aiohttp.tracing import Trace
 
 __all__ = ["ClientMiddleware"]
 
@@ -35,13 +33,8 @@ REQUEST: Final = Patch(
     When.CALLER,
     "Keeps coordlib's middleware when a request replaces the session's `middlewares` with its own.",
 )
-TRACES: Final = PrivateName(
-    REQUEST.library,
-    "aiohttp",
-    "ClientRequest._traces",
-    "Holds a request's traces, to which one is added that measures the wait for the pool.",
-    is_essential=False,
-)
+
+_POOL_POLL_SECONDS: Final = 0.05
 
 _exported: Final[set[aiohttp.ClientRequest]] = set()
 """
@@ -110,34 +103,26 @@ class ClientMiddleware:
         return response
 
 
-async def _on_queued(_session: object, wait: SimpleNamespace, _details: object) -> None:
-    wait.is_queued = True
-
-
-async def _on_dequeued(_session: object, wait: SimpleNamespace, _details: object) -> None:
-    wait.is_queued = False
-    note_pool_wait(wait.call, has_connection=True)
-
-
-_POOL_SIGNALS: Final = aiohttp.TraceConfig()
-_POOL_SIGNALS.on_connection_queued_start.append(_on_queued)
-_POOL_SIGNALS.on_connection_queued_end.append(_on_dequeued)
-_POOL_SIGNALS.freeze()
-
-
 @contextmanager
 def _measuring_pool_wait(request: aiohttp.ClientRequest, call: ExportedCall) -> Iterator[None]:
-    """Measure how long `request` waits for the connector's pool."""
-    wait = SimpleNamespace(call=call, is_queued=False)
-    trace = Trace(request.session, _POOL_SIGNALS, wait)
-    traces = TRACES.read(request, [])
-    traces.append(trace)
+    """Measure how long `request` waits for a connection. This polls, because only a session can ask for traces."""
+    loop = asyncio.get_running_loop()
+
+    def poll() -> None:
+        nonlocal timer
+        if request.response is None:  # it has not been sent yet
+            note_pool_wait(call)
+            timer = loop.call_later(_POOL_POLL_SECONDS, poll)
+
+    timer = loop.call_later(_POOL_POLL_SECONDS, poll)
     try:
         yield
+    except (TimeoutError, asyncio.CancelledError):
+        if request.response is None:
+            note_pool_wait(call, has_given_up=True)
+        raise
     finally:
-        traces.remove(trace)  # a redirect or a retry uses the same list
-        if wait.is_queued:
-            note_pool_wait(call, has_connection=False)
+        timer.cancel()
 
 
 def _limit_reads(response: aiohttp.ClientResponse, seconds: float) -> None:

@@ -114,12 +114,12 @@ class _PoolWait:
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if isinstance(error, self._pool_timeout) and not self._has_connection:
-            note_pool_wait(self._call, has_connection=False)
+            note_pool_wait(self._call, has_given_up=True)
 
     def trace(self, event: str, details: object) -> Any:
         if not self._has_connection:
             self._has_connection = True
-            note_pool_wait(self._call, has_connection=True)
+            note_pool_wait(self._call)
         return None if self._given_trace is None else self._given_trace(event, details)
 
     async def atrace(self, event: str, details: object) -> None:

@@ -98,7 +98,7 @@ class _PoolTimer(Timeout):
 
     def start_connect(self) -> float:
         if self._waiting_calls:
-            note_pool_wait(self._waiting_calls.pop(), has_connection=True)
+            note_pool_wait(self._waiting_calls.pop())
         return super().start_connect()
 
 

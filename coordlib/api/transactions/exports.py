@@ -50,7 +50,7 @@ __all__ = ["ExportedCall", "export_gen", "note_callee_failure", "note_pool_wait"
 _RESPONSE_GRACE_MS: Final = GRACE_MS / 2
 """How long after the deadline the caller still waits for a response, whose vote may say why the callee was late."""
 
-_POOLED_CONNECTION: Final = "a connection from the HTTP client's pool"
+_POOLED_CONNECTION: Final = "a free or new connection from the HTTP client's pool"
 
 
 def export_gen(scope: Scope | None, name: str, service: str = "", path: str = "") -> OpGen[ExportedCall]:
@@ -238,10 +238,10 @@ class ExportedCall:
         return self._scope.work.abort_later("deadline", why, node.clock(), since_ms=self._began_ms)
 
 
-def note_pool_wait(call: ExportedCall, *, has_connection: bool) -> None:
+def note_pool_wait(call: ExportedCall, *, has_given_up: bool = False) -> None:
     """Record that the request has waited for the HTTP client's pool until now, so that the callee is not blamed."""
     call._pool_wait_ms = call._scope.node.clock() - call._began_ms
-    if not has_connection:
+    if has_given_up:
         call._why_unsent = (
             f"waiting for {_POOLED_CONNECTION} took {call._pool_wait_ms / 1000:.2f} s, and the request to "
             f"{call._description} was not sent"

@@ -24,7 +24,7 @@ from coordlib.contrib.web import WSGIMiddleware
 from coordlib.errors import TransactionAborted
 from tests.support.web_shop import LONG, serving
 
-POOL = "waiting for a connection from the HTTP client's pool took"
+POOL = "waiting for a free or new connection from the HTTP client's pool took"
 TIMEOUT_SECONDS = 2
 
 Action = Callable[..., Awaitable[Any]]
