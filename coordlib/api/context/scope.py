@@ -430,14 +430,15 @@ class Scope:
     def savepoint(self) -> Iterator[None]:
         """Undo the block's buffered writes and hooks if it raises. This implements `Transaction.savepoint`."""
         self.buffer.check_open()
-        if self._savepoints is None:
-            self._savepoints = Savepoints()
-            note_change = partial(_note_change, self._savepoints)
-            self.buffer.on_write = note_change
-            self.hooks.on_added = note_change
-        writes = self.buffer.copy_writes()
-        discard_hooks = self.hooks.savepoint()
-        savepoint = self._savepoints.begin()
+        with self.buffer.mutex:  # another thread's write must be either in the copy or reported to the savepoint
+            if self._savepoints is None:
+                self._savepoints = Savepoints()
+                note_change = partial(_note_change, self._savepoints)
+                self.buffer.on_write = note_change
+                self.hooks.on_added = note_change
+            writes = self.buffer.copy_writes()
+            discard_hooks = self.hooks.savepoint()
+            savepoint = self._savepoints.begin()
         try:
             yield
         except BaseException:

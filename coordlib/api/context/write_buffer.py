@@ -26,6 +26,7 @@ the replicated state (see `read_set`). Besides writes, there are three kinds:
 
 from __future__ import annotations
 
+import threading
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -83,9 +84,11 @@ def _read_only_error() -> UsageError:
 
 class WriteBuffer:
     """
-    One transaction's view of the replicated state. Only one thread may use it at a time.
+    One transaction's view of the replicated state.
 
-    Tasks may share it, so another task can add reads or advance the snapshot during any request.
+    Tasks and threads may share it, so another one can write, add reads or advance the snapshot during any request. A
+    read of a map includes all writes up to the moment when it returns. The methods that read and write must be called
+    with `mutex` held (see `atomic`).
 
     Args:
         work: The transaction. By default, the buffer belongs to none, and never times out.
@@ -125,6 +128,7 @@ class WriteBuffer:
         self._node = node
         self._refuse_write = refuse_write
         self._process = fork.process()
+        self._mutex = threading.RLock()
 
         # The snapshot.
         self._snapshot: int | None = None  # its revision, or None before the first read
@@ -153,6 +157,12 @@ class WriteBuffer:
         # An ordered set of (lock, fencing token). The commit fails unless each lock is still held with that token.
         self._guards: dict[tuple[bytes, int], None] = {}
 
+    @property
+    def mutex(self) -> threading.RLock:
+        """The mutex that protects this buffer. It is never held during a request."""
+        # A forked child may have inherited it in the locked state, and must get as far as the error of `check_open`.
+        return self._mutex if self._process is fork.process() else threading.RLock()
+
     def bind_to_shard(self, node: Node) -> None:
         """
         Bind the transaction to the shard of `node`, before it reads or writes an object on that shard.
@@ -160,8 +170,9 @@ class WriteBuffer:
         Raises:
             UsageError: The transaction has already used a name that may be on another shard.
         """
-        if not self.is_closed:
-            self.shard = together(self.shard, node)
+        with self.mutex:
+            if not self.is_closed:
+                self.shard = together(self.shard, node)
 
     def note_lock_acquired(self) -> None:
         """
@@ -170,8 +181,9 @@ class WriteBuffer:
         The lock's previous holder may have changed values that the transaction has already read. The first read that is
         repeated under the lock therefore advances the snapshot, instead of trusting the remembered result.
         """
-        self._snapshot_predates_lock = self._snapshot is not None
-        self._scanned_since_lock = defaultdict(dict)
+        with self.mutex:
+            self._snapshot_predates_lock = self._snapshot is not None
+            self._scanned_since_lock = defaultdict(dict)
         self.forbid_queueing()
 
     def forbid_queueing(self) -> None:
@@ -206,18 +218,18 @@ class WriteBuffer:
             return self._writes[name, key].value
         if key in self._scanned_since_lock[name]:  # no lock was acquired after that scan, so it needs no recheck
             return self._scanned_since_lock[name][key]
-        stored = yield from self._snapshot_values_gen(name, [key])
-        return stored[key]
+        (value,) = yield from self.get_many_gen(name, [key])
+        return value
 
     def get_many_gen(self, name: bytes, keys: Sequence[bytes]) -> OpGen[list[bytes | None]]:
         """Return what `get_gen` would return for each of `keys`, but read them in batches."""
         self._check_usable()
-        values = {key: self._writes[name, key].value for key in keys if (name, key) in self._writes}
-        unwritten = [key for key in keys if key not in values]
-        if unwritten:
-            stored = yield from self._snapshot_values_gen(name, unwritten)
-            values |= stored
-        return [values[key] for key in keys]
+        stored: dict[bytes, bytes | None] = {}
+        # This is a loop because another task's savepoint may undo a write during the request.
+        while unknown := [key for key in keys if key not in stored and (name, key) not in self._writes]:
+            fetched = yield from self._snapshot_values_gen(name, unknown)
+            stored |= fetched
+        return [self._writes[name, key].value if (name, key) in self._writes else stored[key] for key in keys]
 
     def _snapshot_values_gen(self, name: bytes, keys: list[bytes]) -> OpGen[dict[bytes, bytes | None]]:
         """Return the values that `keys` have in the snapshot, and fetch those that are not known yet."""
@@ -364,29 +376,34 @@ class WriteBuffer:
 
     def scan_gen(self, name: bytes, span: Span = EVERYTHING, limit: int | None = None) -> OpGen[dict[bytes, bytes]]:
         """Return up to `limit` items of a range in key order, including this transaction's own changes."""
-        self._check_usable()
+        # Fetch extra items, because this transaction may have deleted some of the first ones.
+        fetch_limit = None if limit is None else limit + len(self._writes.values_in(name, span))
+        while True:
+            self._check_usable()
+            stored = yield from self._snapshot_items_gen(name, span, fetch_limit)
+            own_writes = self._writes.values_in(name, span)
+            items = {key: value for key, value in (stored | own_writes).items() if value is not None}
+            is_whole_range = len(stored) != fetch_limit
+            if limit is None or is_whole_range or len(stored.keys() & items.keys()) >= limit:
+                return dict(sorted(items.items())[:limit])
+            # Other tasks have deleted too many of the items. Doubling lets n calls of `popitem` finish in log n rounds.
+            fetch_limit = 2 * len(stored)
+
+    def _snapshot_items_gen(self, name: bytes, span: Span, limit: int | None) -> OpGen[dict[bytes, bytes]]:
+        """Return up to `limit` items that a range has in the snapshot, and fetch them if they are not known yet."""
         # Take this dict before any request. If another task acquires a lock in the meantime, the dict is discarded, and
         # the items of this scan are not mistaken for ones that were read under that lock.
         scanned = self._scanned_since_lock[name]
-        own_writes = self._writes.values_in(name, span)
-        # Fetch extra items, because this transaction may have deleted some of the first ones.
-        fetch_limit = None if limit is None else limit + len(own_writes)
-        scan = (name, span, fetch_limit)
+        scan = (name, span, limit)
         is_counted_map = scan == (name, EVERYTHING, None) and name in self._sizes
         if is_counted_map and scan not in self._scans:
             yield from self._fetch_counted_map_gen(name)
         if scan not in self._scans:
-            yield from self._fetch_range_gen(name, span, fetch_limit)
+            yield from self._fetch_range_gen(name, span, limit)
         elif self._snapshot_predates_lock:
             yield from self._advance_snapshot_gen()
-        items = dict(self._scans[scan])
-        scanned.update(items)
-        for key, value in own_writes.items():
-            if value is None:
-                items.pop(key, None)
-            else:
-                items[key] = value
-        return dict(sorted(items.items())[:limit])
+        scanned.update(self._scans[scan])
+        return self._scans[scan]
 
     def _fetch_range_gen(self, name: bytes, span: Span, limit: int | None) -> OpGen[None]:
         """Read a range from the cluster, continuing after the items that the last scan of that range has found."""
@@ -633,10 +650,11 @@ class WriteBuffer:
 
     def guard(self, guard: tuple[bytes, int]) -> None:
         """Make the commit depend on a lock still being held. `guard` is the lock's name and fencing token."""
-        self._check_usable()
-        if self.on_write is not None:
-            self.on_write()
-        self._guards[guard] = None
+        with self.mutex:
+            self._check_usable()
+            if self.on_write is not None:
+                self.on_write()
+            self._guards[guard] = None
 
     def _check_usable(self) -> None:
         """Raise an error if the transaction may not read, write or guard replicated state."""
@@ -673,15 +691,17 @@ class WriteBuffer:
 
     def restore_writes(self, copy: SavedWrites) -> None:
         """Undo the writes made since `copy_writes` returned `copy`. The commit still validates all reads."""
-        self._writes, self._guards, self._non_map_writes = copy
-        if self.on_write is not None:
-            self.on_write()  # for the open savepoints of other tasks, this rollback is a change too
+        with self.mutex:
+            self._writes, self._guards, self._non_map_writes = copy
+            if self.on_write is not None:
+                self.on_write()  # for the open savepoints of other tasks, this rollback is a change too
 
     # -- the end of the transaction
 
     def close(self) -> None:
         """Refuse further reads and writes."""
-        self.is_closed = True
+        with self.mutex:  # so that the commit cannot include half of another thread's operation
+            self.is_closed = True
 
     @property
     def is_used(self) -> bool:
@@ -714,6 +734,7 @@ class WriteBuffer:
             return StateChange()
         if not self.has_writes and not has_branches:
             return StateChange(guards=tuple(self._guards))
-        conditions = self._reads.conditions().values()
+        with self.mutex:  # another thread may still be receiving the reply to a read
+            conditions = self._reads.conditions().values()
         writes = [*self._writes.parts(), *self._non_map_writes.values()]
         return StateChange(guards=tuple(self._guards), conditions=tuple(conditions), writes=tuple(writes))

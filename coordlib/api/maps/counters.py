@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import Any, Protocol
 
 from coordlib.api.base import NOT_GIVEN, Node, ask_gen, encode_name
+from coordlib.api.context.atomic import atomic
 from coordlib.api.context.guards import EncodedGuard, Guard, guard_of
 from coordlib.api.context.lookup import check_for_escape, current_buffer
 from coordlib.api.context.write_buffer import WriteBuffer
@@ -68,7 +69,7 @@ class TransactionCounter:
     """
 
     def __init__(self, buffer: WriteBuffer, name: bytes) -> None:
-        self._buffer = buffer
+        self.buffer = buffer
         self._name = name
         # The query that reads the counter. It is also the key under which the buffer stores the counter's write.
         self._value_query = Counters.value.part(name)
@@ -76,27 +77,30 @@ class TransactionCounter:
     @property
     def _written(self) -> Part:
         """The buffered write to this counter, or an increase by 0 if there is none."""
-        return self._buffer.written(self._value_query) or Counters.increase.part(self._name, 0)
+        return self.buffer.written(self._value_query) or Counters.increase.part(self._name, 0)
 
+    @atomic
     def value_gen(self) -> OpGen[int]:
         operation, _name, amount = self._written
         if operation == Counters.replace.number:
             return int(amount)
         # The second argument builds the condition for the commit: the counter must still have the value that was read.
-        (value,) = yield from self._buffer.ask_gen(
+        (value,) = yield from self.buffer.ask_gen(
             self._value_query, lambda value: Counters.equals.part(self._name, value)
         )
         return int(value + amount)
 
+    @atomic
     def add_gen(self, amount: int, guard: EncodedGuard) -> OpGen[int | None]:
         operation, name, buffered_amount = self._written
         _check_int64(buffered_amount + amount)
-        self._buffer.write(self._value_query, (operation, name, buffered_amount + amount), guard)
+        self.buffer.write(self._value_query, (operation, name, buffered_amount + amount), guard)
         return None
         yield  # unreachable, but makes this function a generator
 
+    @atomic
     def set_gen(self, value: int, guard: EncodedGuard) -> OpGen[None]:
-        self._buffer.write(self._value_query, Counters.replace.part(self._name, value), guard)
+        self.buffer.write(self._value_query, Counters.replace.part(self._name, value), guard)
         return
         yield  # unreachable, but makes this function a generator
 

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, cast
 from uuid import UUID
 
 from coordlib.api.base import Node, ask_gen, encode_name
+from coordlib.api.context.atomic import atomic
 from coordlib.api.context.guards import EncodedGuard
 from coordlib.api.context.lookup import check_for_escape, current_buffer
 from coordlib.api.context.write_buffer import WriteBuffer
@@ -188,6 +189,11 @@ class ReplicatedStreams:
         events = [unpack(event, index) for event in page.events]
         return Page(page.version, page.deleted, page.revision, page.is_more, events)
 
+    def uncommitted_gen(self, stream: str, after: int) -> OpGen[list[RecordedEvent]]:
+        """Return the events after the version `after` that the transaction has buffered, if there is a transaction."""
+        return []
+        yield  # unreachable, but makes this function a generator
+
     # -- the positions of all streams
     #
     # Old events are *dropped* by the retention limits. Restoring a backup skips some positions, which leaves a *gap*.
@@ -260,7 +266,7 @@ class TransactionStreams(ReplicatedStreams):
 
     def __init__(self, node: Node, buffer: WriteBuffer) -> None:
         super().__init__(node)
-        self._buffer = buffer
+        self.buffer = buffer
 
     def _stored_version_gen(self, name: bytes) -> OpGen[tuple[int, int]]:
         """
@@ -273,7 +279,7 @@ class TransactionStreams(ReplicatedStreams):
             seen = StreamPage.from_fields(fields)
             return Streams.is_at.part(name, seen.version, seen.deleted)
 
-        fields = yield from self._buffer.ask_gen(version_query(name), commit_condition)
+        fields = yield from self.buffer.ask_gen(version_query(name), commit_condition)
         page = StreamPage.from_fields(fields)
         return page.version, page.deleted
 
@@ -283,12 +289,12 @@ class TransactionStreams(ReplicatedStreams):
         def commit_condition(*fields: int) -> Part:
             return Streams.has_receipt.part(name, append_id, AppendReceipt(*fields).digest)
 
-        fields = yield from self._buffer.ask_gen(Streams.receipt.part(name, append_id), commit_condition)
+        fields = yield from self.buffer.ask_gen(Streams.receipt.part(name, append_id), commit_condition)
         return AppendReceipt(*fields)
 
     def _buffered_events(self, name: bytes) -> list[EventFields]:
         """Return the events that this transaction has buffered for a stream."""
-        write = self._buffer.written(version_query(name))
+        write = self.buffer.written(version_query(name))
         if write is None:
             return []
         _operation, _stream, events = write  # a call of `Streams.append_events`
@@ -296,12 +302,13 @@ class TransactionStreams(ReplicatedStreams):
 
     def _buffered_digest(self, name: bytes, append_id: bytes) -> int:
         """Return the digest of the append that this transaction has buffered under `append_id`, or `_NO_DIGEST`."""
-        write = self._buffer.written(Streams.receipt.part(name, append_id))
+        write = self.buffer.written(Streams.receipt.part(name, append_id))
         if write is None:
             return _NO_DIGEST
         _operation, _stream, _append_id, digest, _last_id = write  # a call of `Streams.remember`
         return int(digest)
 
+    @atomic
     def _write_gen(
         self, stream: str, expected: int, events: list[EventFields], digest: int, guard: EncodedGuard
     ) -> OpGen[tuple[int, int]]:
@@ -343,14 +350,23 @@ class TransactionStreams(ReplicatedStreams):
                 )
             last_version = base_version + len(buffered) + len(events)
             # The buffer keeps one write per stream, under the query that reads the stream, so extend that write.
-            self._buffer.write(version_query(name), Streams.append_events.part(name, [*buffered, *events]), guard)
+            self.buffer.write(version_query(name), Streams.append_events.part(name, [*buffered, *events]), guard)
             if has_id:
                 store_receipt = Streams.remember.part(name, append_id, digest, last_id)
-                self._buffer.write(Streams.receipt.part(name, append_id), store_receipt)
+                self.buffer.write(Streams.receipt.part(name, append_id), store_receipt)
         if expected == ANY:
             return 0, 0
         return last_version, 0
 
+    @atomic
+    def uncommitted_gen(self, stream: str, after: int) -> OpGen[list[RecordedEvent]]:
+        name = encode_name(stream, "stream")
+        stored_version, deleted_up_to = yield from self._stored_version_gen(name)
+        base_version = stored_version or deleted_up_to
+        skipped = max(0, after - base_version)
+        return as_recorded(name, self._buffered_events(name)[skipped:], first_version=base_version + skipped + 1)
+
+    @atomic
     def page_gen(
         self,
         stream: str,
@@ -379,6 +395,6 @@ class TransactionStreams(ReplicatedStreams):
             stream, after, before, is_backward=is_backward, limit=limit, revision=revision
         )
         if page.deleted_up_to > deleted_up_to:
-            raise self._buffer.conflict(f"stream {stream!r} was deleted while the transaction was reading it")
+            raise self.buffer.conflict(f"stream {stream!r} was deleted while the transaction was reading it")
         events = page.events if page.is_more else page.events + buffered_in_range
         return Page(version, deleted_up_to, page.revision, page.is_more, events)

@@ -101,8 +101,14 @@ class _AggregatesBase(Generic[A]):
 
     def _load_gen(self, id: str, *, is_read_only: bool = False) -> OpGen[A]:
         checkpoint, events = yield from self._read_back_gen(id)
+        # Add what other tasks of the caller's transaction have appended during those requests. Otherwise, only one of
+        # several concurrent updates would succeed in each round of retries.
+        checkpoint_version = checkpoint.event.version if checkpoint else 0
+        version = events[0].version if events else checkpoint_version
+        newer = yield from streams_of(self._shard(id)).uncommitted_gen(self._stream(id), after=version)
         # A read-only aggregate is never saved, so it needs no snapshot.
-        aggregate = self._build(id, checkpoint, events, may_snapshot=not is_read_only)
+        may_snapshot = not is_read_only and all(event.type != SNAPSHOT for event in newer)
+        aggregate = self._build(id, checkpoint, [*reversed(newer), *events], may_snapshot=may_snapshot)
         if is_read_only:
             make_read_only(aggregate)
         return aggregate

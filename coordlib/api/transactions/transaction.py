@@ -324,7 +324,7 @@ class Transaction(_TransactionBase):
     def map(self, name: str, *, value_type: TypeForm[V], codec: Codec | None = None) -> Map[K, V]: ...
 
     def map(self, name: str, *, value_type: Any = None, codec: Codec | None = None) -> Map[K, V]:
-        """Return a map that is bound to this transaction. Any thread may use it, but only one at a time."""
+        """Return a map that is bound to this transaction, whichever thread uses it."""
         scope = self._scope
         return Map(scope.node, name, codec, value_type, within=scope.buffer)
 
