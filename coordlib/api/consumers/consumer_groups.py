@@ -16,6 +16,8 @@ from coordlib.api.consumers.group_state import ALL_PARTITIONS, WORKER_PREFIX, Cl
 from coordlib.api.consumers.group_worker import GroupWorker
 from coordlib.api.consumers.handlers import Handler, Handlers
 from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner
+from coordlib.api.context.deferral import is_deferring
+from coordlib.api.context.lookup import unsupported_in_transaction
 from coordlib.api.encoding.codec import decode_value
 from coordlib.api.feeds.positions import distance, earliest, index_of, just_before, latest, reaches
 from coordlib.api.recipes.prefixes import KeyPrefix, unique_name
@@ -110,6 +112,11 @@ class _GroupBase(Runner):
         return sorted(ParkedEvent(int(item), *decode_value(stored)) for item, stored in items.items())
 
     def _replay_gen(self, position: int) -> OpGen[None]:
+        if is_deferring():
+            raise unsupported_in_transaction(
+                "an event cannot be replayed in a transaction, because a rollback would undo the handler's work "
+                "without parking the event again. Begin the transaction in the handler instead"
+            )
         parked = self._spec.parked
         handlers = self._spec.handlers
         # A write without changes only evaluates its condition, which is that the key does not exist.
@@ -183,6 +190,7 @@ class ConsumerGroup(_GroupBase, ThreadRunner):
         Raises:
             KeyMissing: No event is parked at this position.
             RevisionCompacted: The event has been dropped from its stream.
+            UsageError: The method was called inside a transaction. The event stays parked.
         """
         self._node.run(self._replay_gen(position), "consumers.replay", self.name)
 

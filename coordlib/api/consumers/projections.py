@@ -23,6 +23,7 @@ from coordlib.api.consumers.projection_worker import ProjectionWorker
 from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner, in_thread
 from coordlib.api.consumers.views import ProjectionSpec
 from coordlib.api.consumers.worker import Worker
+from coordlib.api.context.independence import IndependentBlock
 from coordlib.api.feeds.positions import distance, reaches
 from coordlib.api.maps.async_map import AsyncMap
 from coordlib.api.maps.base import _MapBase
@@ -100,7 +101,8 @@ class _ProjectionBase(Runner):
             probes.remove(probe)
 
     def _position(self) -> int:
-        with closing(self._spec.open_view()) as view:
+        # Read outside the caller's transaction, in whose snapshot the checkpoint would never advance.
+        with IndependentBlock(), closing(self._spec.open_view()) as view:
             return view.read().valid_position
 
     def _lag(self) -> int:
@@ -119,7 +121,7 @@ class _ProjectionBase(Runner):
             The time is limited so that the thread exits soon after the waiting task is cancelled.
             """
             end_ms = min(deadline_ms, node.clock() + POLL_MS_MAX)
-            with closing(self._spec.open_view()) as view:
+            with IndependentBlock(), closing(self._spec.open_view()) as view:
                 while not reaches(view.read().position, position):
                     if node.clock() >= end_ms:
                         return False

@@ -23,6 +23,7 @@ from coordlib.api.base import AsyncBlock, Node, ensure_running
 from coordlib.api.consumers.hung_calls import HungCallDetector
 from coordlib.api.consumers.stuck import StuckConsumers
 from coordlib.api.consumers.worker import Worker
+from coordlib.api.context.independence import IndependentBlock
 from coordlib.api.routing import root_of
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.subscriptions import BatchSubscription
@@ -267,7 +268,8 @@ class ThreadRunner(Runner):
         worker = self._new_worker()
         self._worker = worker
         if not self._is_closed:
-            self._work(worker)
+            with IndependentBlock():  # the worker must not join the caller's transaction
+                self._work(worker)
             # The node's own method for running operations would raise if the cluster object is closed, so bypass it.
             run(self._node, self._wait_for_cluster_shutdown_gen())
 
