@@ -29,18 +29,25 @@ app = Celery("celery_once")
 cluster = coordlib.Cluster.from_env()
 
 
-def request_rebuild(index: str) -> bool:
-    """Queue a rebuild and return True, unless one is already queued or running."""
+def request_rebuild(index: str) -> None:
+    """Request a rebuild once the caller's transaction has committed, or immediately if there is none."""
+    # The lease must wait for the commit too, because a rollback would leave it held with no task to release it.
+    cluster.on_commit(lambda: queue_rebuild(index))
+
+
+def queue_rebuild(index: str) -> None:
+    """Queue a rebuild, unless one is already queued or running."""
     lease = cluster.lease(f"rebuild-{index}")
     grant = lease.acquire(ttl=QUEUE_SECONDS)
     if grant is None:
-        return False
+        print(index, "is already queued")
+        return
     try:
         rebuild.delay(index, grant.key)
     except BaseException:
         lease.release(grant.key)
         raise
-    return True
+    print(index, "was queued")
 
 
 @app.task(name="rebuild", time_limit=RUN_SECONDS)  # type: ignore[untyped-decorator]
@@ -60,4 +67,4 @@ def rebuild(index: str, key: str) -> None:
 
 if __name__ == "__main__":
     for name in sys.argv[1:]:
-        print(name, "was queued" if request_rebuild(name) else "is already queued")
+        request_rebuild(name)

@@ -31,7 +31,7 @@ from coordlib.errors import UsageError
 from coordlib.operations.aio import asyncio
 from coordlib.patches.thread_pools import running_job
 
-__all__ = ["check_not_deferred", "defer", "defer_hook", "deferring_scope", "is_deferring"]
+__all__ = ["check_not_deferred", "check_not_retried", "defer", "defer_hook", "deferring_scope", "is_deferring"]
 
 
 def deferring_scope() -> Scope | None:
@@ -107,6 +107,23 @@ def check_not_deferred(task_id: str, timeout_error: type[UsageError] | None = No
     if timeout_error is not None:
         raise timeout_error(why)
     raise scope.refuse("needs-commit", why)
+
+
+def check_not_retried(action: str, consequence: str) -> None:
+    """
+    Refuse `action`, which a rollback does not undo, if `@transactional` may run the caller again.
+
+    The application never sees the rollback before a retry, so it could not make up for the `consequence`. That also
+    applies to a task that has outlived its attempt, unless the attempt has committed.
+    """
+    scope = deferring_scope()
+    if scope is not None and scope.may_run_again():
+        raise scope.refuse(
+            "needs-commit",
+            f"{action} is refused in a function that @transactional may retry, because a rollback does not undo it, "
+            f"so {consequence}. Move it, together with the work that depends on it, to cluster.on_commit() or into "
+            "`with coordlib.independent():`",
+        )
 
 
 def defer_hook(node: Node, hook: Hook, *, is_async: bool) -> bool:

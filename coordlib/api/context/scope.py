@@ -20,7 +20,7 @@ import logging
 import sys
 import threading
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar, Token
 from enum import Enum, auto
@@ -97,6 +97,7 @@ class Scope:
         work: The transaction's id, deadline and participants.
         buffer: The transaction's reads and pending writes of the replicated state.
         revision: The revision of the replicated changes once they are committed, and 0 until then.
+        may_run_again: Returns True if `@transactional` in this process would retry the code after a conflict.
         is_async: True if the transaction belongs to an `AsyncCluster`, whose hooks may be coroutines.
         blocks_event_loop: True if the transaction was started by a plain `with` inside a coroutine.
         has_blocked_loop: True if the application has used a blocking database on the thread of an event loop.
@@ -117,6 +118,7 @@ class Scope:
         self.buffer = buffer
         self.role = role
         self.revision = 0
+        self.may_run_again: Callable[[], bool] = lambda: False
         self._failures = failures
         self._weak_transaction: weakref.ref[object] | None = None
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from coordlib.api.base import Node, deadline_of, encode_name, retry_in_outage_gen
+from coordlib.api.context.deferral import check_not_retried
 from coordlib.api.encoding.codec import encode_value
 from coordlib.api.recipes.prefixes import KeyPrefix, WatchCache, unique_name
 from coordlib.api.routing import shard_for
@@ -37,6 +38,10 @@ class _LatchBase:
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r} of {self.count} parts>"
+
+    def _random_part(self) -> str:
+        check_not_retried(f"counting down latch {self.name!r} without naming the part", "a retry would count twice")
+        return unique_name()
 
     def _count_down_gen(self, part: str) -> OpGen[None]:
         encode_name(part, "part")  # validates the name
@@ -87,9 +92,12 @@ class Latch(_LatchBase):
         Args:
             part: The name of the part, or None for a random name. Each name only counts once, so a call with a name can
                 safely be repeated after a CommitTimeout or a restart.
+
+        Raises:
+            TransactionRefused: `part` is None in a function that `@transactional` may retry. Nothing was counted.
         """
         if part is None:
-            part = unique_name()
+            part = self._random_part()
         self._node.run(self._count_down_gen(part), "barriers.count_down", self.name)
 
     def wait(self, timeout: float | None = None) -> bool:
@@ -120,7 +128,7 @@ class AsyncLatch(_LatchBase):
     async def count_down(self, part: str | None = None) -> None:
         """Mark one part of the job as finished. See `Latch.count_down`."""
         if part is None:
-            part = unique_name()
+            part = self._random_part()
         await self._node.arun(self._count_down_gen(part), "barriers.count_down", self.name)
 
     async def wait(self, timeout: float | None = None) -> bool:

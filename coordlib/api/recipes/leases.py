@@ -18,6 +18,7 @@ from functools import partial
 from typing import Final, NamedTuple, NoReturn
 
 from coordlib.api.base import NOT_GIVEN, Node, Token, encode_name
+from coordlib.api.context.deferral import check_not_retried
 from coordlib.api.encoding.codec import encode_key, encode_value
 from coordlib.api.maps.backends import ReplicatedMap
 from coordlib.api.maps.expiry import encode_ttl
@@ -97,6 +98,7 @@ class _LeaseBase:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
 
     def _acquire_gen(self, key: str, ttl: float) -> OpGen[LeaseGrant | None]:
+        check_not_retried(f"acquiring lease {self.name!r}", "a retry would find the lease held")
         node = self._node
         place = (self._map.name, self._map_key)
         value = encode_value(key)
@@ -188,7 +190,7 @@ class Lease(_LeaseBase):
     Unlike a lock, a lease does not belong to a process. It survives the exit or the crash of the process that acquired
     it, and ends only when it is released or its ttl runs out. It has no queue, and its holder is not notified when it
     expires. A lease and a lock with the same name do not exclude each other. Its methods take effect immediately, even
-    inside a transaction, and a rollback does not undo them.
+    inside a transaction, and a rollback does not undo them. A function that may be retried therefore cannot `acquire`.
 
     Every method may raise `NoQuorum`, after which nothing has changed. The methods that write may also raise
     `CommitTimeout` or `LeadershipLost`, after which the change may or may not have happened.
@@ -206,6 +208,10 @@ class Lease(_LeaseBase):
         Args:
             ttl: The number of seconds after which the lease expires, up to 30 years. It never expires earlier, but may
                 last longer in the same way as a key in a map: see `Map.put`.
+
+        Raises:
+            TransactionRefused: The caller is in a function that `@transactional` may retry. Nothing was acquired. Use
+                `Cluster.on_commit` or `coordlib.independent`.
         """
         grant = self._node.run(self._acquire_gen(unique_name(), ttl), "leases.acquire", self.name)
         if grant is not None and running_loop() is not None:

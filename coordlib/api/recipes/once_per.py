@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from coordlib.api.base import Node, encode_name
+from coordlib.api.context.deferral import check_not_retried
 from coordlib.api.encoding.codec import encode_key, encode_value
 from coordlib.api.maps.backends import ReplicatedMap
 from coordlib.api.maps.expiry import encode_ttl
@@ -22,6 +23,7 @@ def once_per_gen(node: Node, name: str, seconds: float) -> OpGen[bool]:
     encode_name(name, "period")  # validates the name
     # Validate the period, up to about 30 years. This also rejects None, which `encode_ttl` would take as no expiry.
     milliseconds(seconds, "seconds", high=10**12)
+    check_not_retried(f"once_per({name!r})", "a retry would find the period used up")
     periods = ReplicatedMap(node, b"coordlib.once_per")
     key = encode_key(name)
     is_taken = yield from periods.contains_gen(key)

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from coordlib.api.base import Node, ensure_running
+from coordlib.api.context.deferral import deferring_scope
 from coordlib.api.context.lookup import check_for_escape, current_scope
 from coordlib.api.context.ranks import promote_lock_holder, rank_initiator
 from coordlib.api.context.retry_queue import RetryTicket
@@ -118,6 +119,11 @@ class TransactionInitiator:
         self._coordinator = node.component(Coordinator)
         failures = _InitiatorFailures(self._coordinator, self.record)
         self.scope = Scope(node, self.record, buffer, ScopeRole.INITIATOR, failures, is_async=is_async)
+        outer = deferring_scope() if options.requires_new else None
+        if outer is not None and outer.may_run_again():
+            self.scope.may_run_again = lambda: True  # a retry of the outer function repeats this transaction too
+        elif history is not None:
+            self.scope.may_run_again = partial(history.may_run_again, self.record)
         self.locks = TransactionLocks(node, self.record, history)
         self._node = node
         # This sends the transaction's requests. It takes a function, because the shard is only known after a first use.

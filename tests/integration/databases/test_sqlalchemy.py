@@ -761,6 +761,19 @@ def test_a_function_that_uses_a_session_is_retried_only_on_request(app: Applicat
     holder.release()
 
 
+@on_one_driver
+def test_a_function_that_has_used_a_session_can_call_once_per_unless_it_asks_for_retries(app: Application) -> None:
+    session = app.session()
+
+    def work() -> bool:
+        save(session, "a")
+        return app.cluster.once_per("a", 600)
+
+    with pytest.raises(coordlib.UsageError, match="may retry"):
+        app.cluster.transactional(retries=1, timeout=60)(work)()
+    assert app.cluster.transactional(timeout=60)(work)()
+
+
 # --- registration -----------------------------------------------------------------------------------------
 
 
