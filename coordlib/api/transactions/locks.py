@@ -9,11 +9,15 @@ the same grant. At the commit, the transaction also retains the locks whose bloc
 Transactions that retain locks can deadlock, both with each other and with the row locks of a database, and no process
 can see all of those waits. So a transaction that already holds something limits its wait, and reports a conflict when
 the limit is reached. A `@transactional` function then runs again, and takes its locks *in advance* (see `LockHistory`).
+
+Invariant: no task stays in a semaphore's queue while its transaction retains an idle permit of that semaphore. The
+cluster cannot hand that permit to anyone, so the task withdraws its request and uses the permit itself.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from coordlib.api.base import Node, ask_gen
@@ -150,6 +154,12 @@ class TransactionLocks:
         if not self.is_open:
             self.abandon()  # another thread has just ended the transaction
 
+    def note_hold_ended(self, acquisition: Acquisition) -> None:
+        """Offer a retained permit to the task that is requesting another one, if there is such a task."""
+        request = self._reserved_keys.get(acquisition.spec.keys[0])
+        if request is not None:
+            request.check_substitute()
+
     # -- acquiring
 
     def acquire_gen(self, acquisition: Acquisition, hold: Hold) -> OpGen[None]:
@@ -176,13 +186,12 @@ class TransactionLocks:
             self._spent_timeouts.remove(keys_and_timeout)
             acquisition.limit_wait(0)  # its timeout was used up at the start of this run
         try:
-            reusable = yield from self._wait_for_other_tasks_gen(acquisition)
-            if reusable is None:
-                granted = acquisition
-                yield from self._request_and_retain_gen(acquisition)
+            granted = yield from self._wait_for_other_tasks_gen(acquisition)
+            if granted is None:
+                granted = yield from self._request_and_retain_gen(acquisition)
+            if granted is acquisition:
                 self._history.remember(template)
             else:
-                granted = reusable
                 granted.reuse_for(acquisition)
             self._taken_in_advance.discard(granted)
             scope.buffer.note_lock_acquired()  # values that were read before now are checked again if they are reread
@@ -248,12 +257,7 @@ class TransactionLocks:
             is_our_turn = all(self._reserved_keys.setdefault(key, acquisition) is acquisition for key in spec.keys)
             if is_our_turn:
                 self._resolve_name_clashes(spec)  # check again: another task may have added a lock during the wait
-                # The transaction's grants of this very lock. Only a semaphore can have several.
-                grants = [
-                    other
-                    for other in self._retained.copy()
-                    if other.spec.keys == spec.keys and _is_same_cluster(other.spec.node, spec.node)
-                ]
+                grants = self._grants_of(spec)
                 for grant in grants:
                     if _may_reuse(grant, acquisition):
                         return grant
@@ -262,6 +266,14 @@ class TransactionLocks:
             self._unreserve_keys(acquisition)
             self._check_may_keep_waiting(acquisition)
             yield Pause(POLL_SECONDS)
+
+    def _grants_of(self, spec: LockSpec) -> list[Acquisition]:
+        """Return the transaction's grants of this very lock. Only a semaphore can have several."""
+        return [
+            other
+            for other in self._retained.copy()
+            if other.spec.keys == spec.keys and _is_same_cluster(other.spec.node, spec.node)
+        ]
 
     def _check_may_keep_waiting(self, acquisition: Acquisition) -> None:
         """Raise an error if the wait for another task was cancelled, has timed out, or could never end."""
@@ -281,13 +293,13 @@ class TransactionLocks:
             if self._reserved_keys.get(key) is acquisition:
                 del self._reserved_keys[key]
 
-    def _request_and_retain_gen(self, acquisition: Acquisition) -> OpGen[None]:
-        """Request a lock from the cluster, and retain it until the transaction finishes."""
+    def _request_and_retain_gen(self, acquisition: Acquisition) -> OpGen[Acquisition]:
+        """Run `_request_gen`, and return its grant, which is retained until the transaction finishes."""
         spec = acquisition.spec
-        is_wait_shortened = acquisition.limit_wait(self._deadlock_limit_ms(spec))
+        is_wait_shortened = acquisition.limit_wait(self._deadlock_limit_ms(acquisition))
         began_ms = self._node.clock()
         try:
-            yield from acquisition.acquire_gen()
+            granted = yield from self._request_gen(acquisition)
         except LockTimeout:
             if not is_wait_shortened:  # the caller's own timeout has expired
                 self._work.note_wait(f"lock {spec.name!r}", self._node.clock() - began_ms)
@@ -299,15 +311,37 @@ class TransactionLocks:
             raise self._error_at_wait_limit(timeout) from None
         self._work.note_wait(f"lock {spec.name!r}", self._node.clock() - began_ms)
         if not self.is_open:
-            return  # the transaction has ended, so the caller holds the lock independently
-        self.keep(acquisition)
+            return granted  # the transaction has ended, so the caller holds the lock independently
+        self.keep(granted)
         is_semaphore = spec.permits not in (1, SHARED)  # neither an exclusive lock nor a read lock
         if not is_semaphore:  # a semaphore protects no data, so an earlier snapshot is harmless
             yield from self._check_snapshots_gen(spec)
+        return granted
+
+    def _request_gen(self, acquisition: Acquisition) -> OpGen[Acquisition]:
+        """Return `acquisition` once the cluster grants it, or a permit of this transaction that becomes idle first."""
+        if permits := self._grants_of(acquisition.spec):
+            try:
+                acquisition.find_substitute = partial(self._first_idle, permits)
+                yield from acquisition.acquire_gen()
+                return acquisition
+            except LockTimeout:
+                if idle := self._first_idle(permits):  # no other task can take it, because the key is reserved
+                    return idle
+                if self.is_open or self._node.clock() >= acquisition.deadline_ms:
+                    raise
+                # The transaction has just ended and released the idle permit, so ask the cluster again.
+            finally:
+                acquisition.find_substitute = None
+        yield from acquisition.acquire_gen()
+        return acquisition
+
+    def _first_idle(self, permits: list[Acquisition]) -> Acquisition | None:
+        return next((permit for permit in permits if self.is_open and not permit.holds), None)
 
     # -- detecting conflicts
 
-    def _deadlock_limit_ms(self, spec: LockSpec) -> int:
+    def _deadlock_limit_ms(self, acquisition: Acquisition) -> int:
         """
         Return how long to wait for a lock before assuming a deadlock.
 
@@ -315,10 +349,11 @@ class TransactionLocks:
         deadlock between locks includes such a request. It is equally short once the transaction has a participant,
         whose row locks have no such order. A transaction that holds nothing may use all of its remaining time.
         """
+        spec = acquisition.spec
         left_ms = self._work.expires_ms - self._node.clock()
         is_out_of_order = any(other.spec.keys[-1] >= spec.keys[0] for other in self._retained.copy())
         is_last_chance = spec.keys in self._timed_out_in_advance or not self._history.may_run_again(self._work)
-        if is_last_chance:
+        if is_last_chance or self._expects_own_permit(acquisition):
             # A retry is either pointless or not allowed, so wait for as long as possible. If the request is out of
             # order, give up halfway, so that the other transaction in a deadlock still has time to commit.
             limit_ms = left_ms // 2 if is_out_of_order else left_ms
@@ -329,6 +364,13 @@ class TransactionLocks:
         else:
             limit_ms = left_ms
         return max(1, limit_ms)  # a limit of 0 would mean not joining the lock's queue at all
+
+    def _expects_own_permit(self, acquisition: Acquisition) -> bool:
+        """Return True if another task of this transaction has a permit that it can be expected to pass on."""
+        holds = [hold for permit in self._grants_of(acquisition.spec) for hold in permit.holds]
+        if any(hold.owner is acquisition.owner for hold in holds):
+            return False  # tasks that need several permits each may be waiting for one another
+        return not set(holds).issubset(context_holds())  # the blocks around the caller are waiting for it
 
     def _check_snapshots_gen(self, spec: LockSpec) -> OpGen[None]:
         """
