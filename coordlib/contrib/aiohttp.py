@@ -107,6 +107,7 @@ class ClientMiddleware:
 def _measuring_pool_wait(request: aiohttp.ClientRequest, call: ExportedCall) -> Iterator[None]:
     """Measure how long `request` waits for a connection. This polls, because only a session can ask for traces."""
     loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
 
     def poll() -> None:
         nonlocal timer
