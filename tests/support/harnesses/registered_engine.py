@@ -81,6 +81,9 @@ class ManualTransaction:
         self.refusals.append(why)
         return UsageError(str(why))
 
+    def note_connected(self, awaited: str, waited_s: float) -> None:
+        pass
+
     def sessions(self, create: Callable[[], Any]) -> Any:
         self.used_sessions = self.used_sessions or create()
         return self.used_sessions
@@ -98,6 +101,8 @@ class ManualTransaction:
 
 class Database:
     """A database with the table `note`. It also acts as the engine's resource and its `TransactionFinder`."""
+
+    name = "notes"
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / "notes.db"
