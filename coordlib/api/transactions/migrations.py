@@ -39,7 +39,11 @@ GRACE_MS: Final = 2_000
 
 
 def finish_abandoned(
-    names: Collection[str], list_branches: Callable[[], list[ListedBranch]], register: Callable[[str], Node]
+    names: Collection[str],
+    list_branches: Callable[[], list[ListedBranch]],
+    register: Callable[[str], Node],
+    *,
+    in_background: bool = False,
 ) -> None:
     """
     Wait until each branch that is prepared now has finished, or has proved to be live or another cluster's.
@@ -49,6 +53,7 @@ def finish_abandoned(
         list_branches: Returns the branches that are currently prepared in the database.
         register: Returns the node that recovers the resource with this name. It is only called if one of the
             resource's branches is still prepared after `GRACE_MS`.
+        in_background: Only try to start recovery after `GRACE_MS`, and neither wait for it nor fail if it cannot start.
 
     Raises:
         WaitTimeout: Recovery has not finished a branch in the time that `BranchWait` allows.
@@ -72,6 +77,10 @@ def finish_abandoned(
         waits = {listed: waits[listed] for listed in list_branches() if listed in waits}
         if now_ms < began_ms + GRACE_MS:
             continue
+        if in_background:
+            for name in {wait.resource for wait in waits.values()}:
+                _try_to_start_recovery(name, register)
+            return
         for listed, wait in list(waits.items()):
             if wait.resource not in recoveries:
                 recoveries[wait.resource] = _ResourceRecovery(wait.resource, register)
@@ -79,6 +88,15 @@ def finish_abandoned(
                 del waits[listed]
         if overdue := [wait for wait in waits.values() if wait.is_overdue(now_ms)]:
             raise WaitTimeout(_explain(overdue))
+
+
+def _try_to_start_recovery(name: str, register: Callable[[str], Node]) -> None:
+    extra = {"event": "migration.not-waiting"}
+    log.warning("there is nothing to migrate, so the prepared branches in %r are not awaited", name, extra=extra)
+    try:
+        _ = register(name).driver  # this starts the node, without waiting for the cluster
+    except Exception as error:  # importing the application's cluster object can raise anything
+        log.warning("this command cannot recover the branches in %r: %s", name, error, extra=extra)
 
 
 class _ResourceRecovery:

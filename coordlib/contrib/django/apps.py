@@ -44,8 +44,6 @@ class CoordlibConfig(AppConfig):  # type: ignore[misc]  # Django has no type hin
 
 def _before_migrate(using: str, plan: Sequence[object] | None = None, **_: object) -> None:
     """Finish the abandoned branches that could block a migration of the database `using`."""
-    if plan == []:
-        return  # a failure here would keep down the server that is about to recover the branches
     from_settings = [Django(alias=alias, **options) for alias, options in _databases().items()]
     # A resource that the application has already registered comes later, and so replaces the one from the settings.
     by_alias = {resource.alias: resource for resource in (*from_settings, *attached_resources())}
@@ -59,7 +57,9 @@ def _before_migrate(using: str, plan: Sequence[object] | None = None, **_: objec
         return _register(resources[name])
 
     try:
-        finish_abandoned(resources.keys(), list_prepared, register)
+        # With nothing to apply, a failure would needlessly keep down the server that is about to recover the branches.
+        # Recovery still starts, because a handler of `post_migrate` may need their rows.
+        finish_abandoned(resources.keys(), list_prepared, register, in_background=plan == [])
     except WaitTimeout as error:
         raise CommandError(str(error)) from error
 

@@ -241,12 +241,24 @@ def test_migrate_needs_no_cluster_although_some_live_branch_is_always_prepared(p
     assert project.is_migrated
 
 
-def test_migrate_ignores_prepared_branches_unless_it_has_something_to_apply_or_revert(project: Project) -> None:
+def test_a_prepared_branch_fails_migrate_only_if_it_has_something_to_apply_or_revert(project: Project) -> None:
     project.run("django", "migrate")
     project.configure(IMPATIENT)
     with project.prepared(gid_of("orders")) as gid:
-        assert project.run("django", "migrate").stderr == ""
+        assert "cannot recover" in project.run("django", "migrate").stderr
         assert gid in project.run("django", "migrate", "shop", "zero", status=1).stderr
+
+
+def test_with_nothing_to_apply_recovery_still_frees_the_locks_that_a_handler_needs(project: Project) -> None:
+    project.run("django", "migrate")
+    project.crash()
+    (project.directory / "shop/models.py").write_text(
+        "from django.db import connection, models\n"
+        "def seed(**_): connection.cursor().execute('BEGIN; LOCK charge; COMMIT')\n"
+        "models.signals.post_migrate.connect(seed)"
+    )
+    project.run("django", "migrate")
+    assert project.query("SELECT * FROM charge") == [(1, None)]
 
 
 def set_up_alembic(project: Project) -> Path:
