@@ -92,7 +92,7 @@ def finish_abandoned(
 
 def _try_to_start_recovery(name: str, register: Callable[[str], Node]) -> None:
     extra = {"event": "migration.not-waiting"}
-    log.warning("there is nothing to migrate, so the prepared branches in %r are not awaited", name, extra=extra)
+    log.warning("there is nothing to migrate, but %r has prepared branches, which keep their locks", name, extra=extra)
     try:
         _ = register(name).driver  # this starts the node, without waiting for the cluster
     except Exception as error:  # importing the application's cluster object can raise anything
