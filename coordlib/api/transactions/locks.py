@@ -254,9 +254,8 @@ class TransactionLocks:
         spec = acquisition.spec
         while True:
             # Reserve each key for this request, unless another task has reserved it.
-            owners = (self._reserved_keys.setdefault(key, acquisition) for key in spec.keys)
-            rival = next((owner for owner in owners if owner is not acquisition), None)
-            if rival is None:
+            is_our_turn = all(self._reserved_keys.setdefault(key, acquisition) is acquisition for key in spec.keys)
+            if is_our_turn:
                 self._resolve_name_clashes(spec)  # check again: another task may have added a lock during the wait
                 grants = self._grants_of(spec)
                 for grant in grants:
@@ -265,7 +264,7 @@ class TransactionLocks:
                 if len(grants) < spec.permits:  # 1 for an exclusive lock, or the size of a semaphore
                     return None  # the transaction does not use up all permits itself
             self._unreserve_keys(acquisition)
-            self._check_may_keep_waiting(acquisition, rival)
+            self._check_may_keep_waiting(acquisition)
             yield Pause(POLL_SECONDS)
 
     def _grants_of(self, spec: LockSpec) -> list[Acquisition]:
@@ -276,16 +275,14 @@ class TransactionLocks:
             if other.spec.keys == spec.keys and _is_same_cluster(other.spec.node, spec.node)
         ]
 
-    def _check_may_keep_waiting(self, acquisition: Acquisition, rival: Acquisition | None) -> None:
+    def _check_may_keep_waiting(self, acquisition: Acquisition) -> None:
         """Raise an error if the wait for another task was cancelled, has timed out, or could never end."""
         name = acquisition.spec.name
         acquisition.check_cancelled()
         if not acquisition.has_timeout and (why := explain_endless_wait(acquisition, context_holds())):
             raise UsageError(why)
         now = self._node.clock()
-        # A `rival` that does not queue reserves the key for just one request, after which there may be room for both.
-        may_be_free = rival is not None and rival.timeout == 0 and acquisition.spec.permits != 1
-        if now >= acquisition.deadline_ms and not may_be_free:
+        if now >= acquisition.deadline_ms:
             raise LockTimeout(f"lock {name!r} is in use in this transaction", lock=name)
         if now >= self._work.expires_ms and self.is_open:
             why = f"another task of this transaction was using lock {name!r}"

@@ -166,18 +166,3 @@ def test_a_queued_thread_takes_over_an_idle_permit(cluster: coordlib.Cluster) ->
             waiter = pool.submit(context.run, call)
             until(lambda: len(cluster.semaphore("bank", 2).contenders()) == 3)
         assert waiter.result() == grant.token
-
-
-async def test_tasks_that_do_not_wait_get_all_the_free_permits(cluster: coordlib.AsyncCluster) -> None:
-    all_have_tried = asyncio.Barrier(4)
-
-    async def try_to_call() -> bool:
-        semaphore = cluster.semaphore("bank", 3)
-        grant = await semaphore.acquire(blocking=False)
-        await all_have_tried.wait()
-        if grant is not None:
-            await semaphore.release()
-        return grant is not None
-
-    async with cluster.transaction(timeout=20):
-        assert sum(await asyncio.gather(*[try_to_call() for _ in range(4)])) == 3
