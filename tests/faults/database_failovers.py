@@ -44,6 +44,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 import coordlib
 from coordlib import databases
+from coordlib.api.transactions.agent import RecoveryAgent
 from coordlib.cli import app
 from coordlib.testing.databases import PostgreSQLServer
 from tests.support.command_line import start_members
@@ -91,6 +92,7 @@ class Shop:
         self._members = stack.enter_context(closing(start_members(["a"], directory)))
         os.environ.update(self._members.environment)
         self._caller = self._members.clusters["a"]
+        self._clusters: list[Any] = [self._caller]
         self._requests = stack.enter_context(ThreadPoolExecutor(16))
         self.orders = self._caller.map("orders")
         self._writers += self._register(self._caller)
@@ -102,7 +104,9 @@ class Shop:
             self._add_asyncpg_callee(self.database)
 
     def _connect(self, connect: Callable[..., Any]) -> Any:
-        return connect(list(self._members.endpoints.values()), cluster="shop", secret=self._members.secret)
+        cluster = connect(list(self._members.endpoints.values()), cluster="shop", secret=self._members.secret)
+        self._clusters.append(cluster)
+        return cluster
 
     def _register(self, cluster: coordlib.Cluster) -> list[Reserve]:
         database = self.database
@@ -193,6 +197,11 @@ class Shop:
         before = self._commits.copy()
         until(lambda: all(self._commits[each] >= before[each] + 3 for each in self._writers), RECOVERY_SECONDS_MAX)
 
+    def is_idle(self) -> bool:
+        """Return True if no process is still retrying a branch, which recovery may already have finished for it."""
+        counts = [cluster._node.component(RecoveryAgent).stats() for cluster in self._clusters]
+        return not any(each["live"] or each["in_doubt"] for each in counts)
+
     def rows(self) -> set[str]:
         return set(map(str, self.database.ask("SELECT number FROM shop.reservation")))
 
@@ -241,6 +250,9 @@ def fail_over(shop: Shop, *, is_synchronous: bool, outage_seconds: float) -> dic
     for gtid in in_doubt:
         coordlib_tx("resolve", gtid, "--commit", "--force")
     until(lambda: not database.prepared(), RECOVERY_SECONDS_MAX)
+    # A retry that ran after the next failover could not prove the commit, because that only works for one timeline.
+    until(shop.is_idle, RECOVERY_SECONDS_MAX)
+    reported |= reports()
     for gtid in reported:
         coordlib_tx("forget", gtid)
     return {
