@@ -13,7 +13,8 @@ and credits must balance.
 Failure                                                    Test
 =========================================================  ===================================================
 The initiator dies before any branch is prepared           test_initiator_dies_before_any_prepare
-The initiator dies after a vote but before DECIDE          test_initiator_dies_before_the_decision
+The initiator dies after a vote but before DECIDE          test_initiator_dies_after_the_first_prepare
+                                                           test_initiator_dies_before_the_decision
 The initiator stalls, so recovery aborts the transaction   test_a_stopped_initiator_is_aborted
 The initiator dies after DECIDE                            test_initiator_dies_after_the_decision
 A participant dies before voting                           test_service_dies_before_its_vote
@@ -123,20 +124,20 @@ def test_initiator_dies_before_any_prepare(deployment: Deployment) -> None:
     deployment.await_end("r1", NOWHERE, TIMEOUT_SECONDS + Bounds.poll + Bounds.answer)
 
 
-@pytest.mark.parametrize(
-    ("crash", "places"),
-    [
-        pytest.param("after-first-prepare", EVERYWHERE, id="some"),
-        pytest.param("after-prepare", EVERYWHERE, id="all"),
-        pytest.param("after-prepare", WITH_MARIADB, id="all-mariadb"),
-    ],
-)
-def test_initiator_dies_before_the_decision(deployment: Deployment, crash: str, places: list[str]) -> None:
+def test_initiator_dies_after_the_first_prepare(deployment: Deployment) -> None:
+    deployment.transfer("r2", crash="after-first-prepare").wait_for_crash()
+    deployment.await_end("r2", NOWHERE, Bounds.undecided)
+
+
+@pytest.mark.parametrize("places", BOTH)
+def test_initiator_dies_before_the_decision(deployment: Deployment, places: list[str]) -> None:
     """All participants roll back once the initiator's session expires, long before the transaction's timeout."""
-    number = f"r2-{crash}-{places[1]}"
-    deployment.transfer(number, places, crash=crash).wait_for_crash()
-    if crash == "after-prepare":
-        assert len(deployment.prepared()) == 2
+    number = f"r2-{places[1]}"
+    initiator = deployment.transfer(number, places, pause="before-decide")
+    assert initiator.read_line() == "waiting"
+    # Count the branches first, because the members notice the exit at once, and recovery may then begin.
+    assert len(deployment.prepared()) == 2
+    initiator.kill()
     deployment.await_end(number, NOWHERE, Bounds.undecided)
 
 

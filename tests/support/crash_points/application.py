@@ -105,7 +105,6 @@ CRASHES: Final[dict[str, Callable[[], None]]] = {
     "": lambda: None,
     "before-prepare": lambda: None,  # `Initiator.transfer` crashes inside the transaction block
     "after-first-prepare": _crash_after_first_prepare,
-    "after-prepare": lambda: _crash_before(commit, "_commit_prepared_gen"),
     "after-decide": lambda: _crash_before(commit, "_send_commit_gen"),
     "host-called": lambda: _crash_before(_Vault, "before_booking"),
     "host-prepared": lambda: _crash_after(journal_resource.JournalBranch, "prepare"),
