@@ -30,7 +30,7 @@ from coordlib.config.table import MEMBER, SETTINGS
 from coordlib.errors import ConfigError, FatalError, StartError
 from coordlib.node.client.driver import ClientDriver
 from coordlib.node.loop import monotonic_ms
-from coordlib.node.member.driver import STOP_SECONDS, ServerDriver
+from coordlib.node.member.driver import STOP_SECONDS
 from coordlib.node.process.directory import MemberDirectory, Run
 from coordlib.node.process.server import Server, driver_maker
 from coordlib.node.process.versions import MemberVersion
@@ -86,7 +86,7 @@ def run(arguments: argparse.Namespace) -> int:
             # Run the member directly in this process if possible. That rules out a sharded member, which needs a
             # process for each shard, and a member without a directory. The cluster object runs those instead.
             runs_here = values.get("shards", 1) == 1 and settings.directory is not None
-            driver = stack.enter_context(_running_member(settings)) if runs_here else None
+            server = stack.enter_context(_running_member(settings)) if runs_here else None
             stack.callback(cluster.close)
             # Start the web server first, so that health probes are answered while the member waits for its peers.
             if arguments.http is not None:
@@ -97,17 +97,17 @@ def run(arguments: argparse.Namespace) -> int:
                 url = stack.enter_context(serving(application, arguments.http))
                 show(f"coordlib: probes, metrics and the status page are at {url}", flush=True)
                 cluster.start(wait=False)  # the web server answers from the cluster object
-            if driver is None:
+            if server is None:
                 _watch_cluster(cluster, settings)
             else:
-                _watch_member(driver, settings)
+                _watch_member(server, settings)
         except _StopRequested:
             show_error("coordlib: stopping")
     return 0
 
 
 @contextmanager
-def _running_member(settings: MemberSettings) -> Iterator[ServerDriver]:
+def _running_member(settings: MemberSettings) -> Iterator[Server]:
     """Run the member in this process during the `with` block, taking over from any member started by an application."""
     settings = settings.with_directory()
     directory = MemberDirectory(settings)
@@ -128,7 +128,7 @@ def _running_member(settings: MemberSettings) -> Iterator[ServerDriver]:
         stack.callback(_detach, directory, version, attachment)
         stack.callback(server.finish)
         server.driver.begin()
-        yield server.driver
+        yield server
 
 
 def _wait_for_lock(directory: MemberDirectory) -> PosixLock:
@@ -151,18 +151,33 @@ def _detach(directory: MemberDirectory, version: MemberVersion, attachment: Posi
         directory.remove_if_unused()
 
 
-def _watch_member(driver: ServerDriver, settings: MemberSettings) -> None:
+def _watch_member(server: Server, settings: MemberSettings) -> None:
     """Announce the member that runs in this process once it has started, and then block until it fails."""
+    driver = server.driver
     deadline_ms = monotonic_ms() + settings.timing.start_timeout_ms
     while not driver.wait_for_start(POLL_SECONDS):
+        _stop_if_removed(server, settings)
         if monotonic_ms() >= deadline_ms:
             why = "\n  - ".join(driver.stats().get("problems", ()))
             raise StartError(f"the node did not start within {settings.timing.start_timeout_ms / 1000:g} s: {why}")
     if driver.error is None:
         _announce(driver.stats(), settings)
     while driver.error is None:
-        driver.wait_for_end(START_SECONDS)  # any long timeout will do
+        driver.wait_for_end(2 * POLL_SECONDS)
+        _stop_if_removed(server, settings)
     raise driver.error
+
+
+def _stop_if_removed(server: Server, settings: MemberSettings) -> None:
+    """Stop the member and raise `FatalError` if a restart would not find the files that it is writing to."""
+    # With the log in etcd, the member only has a runtime directory, which holds no data.
+    if settings.data_dir is not None and server.is_removed():
+        server.driver.stop(STOP_SECONDS)  # at once, because closing the web server and the cluster object takes time
+        raise FatalError(
+            f"the member has stopped, because its data directory {settings.data_dir}, or the lock file in it, was "
+            "deleted, moved or replaced. Put the directory back, or run `coordlib members replace` or "
+            "`coordlib restore`"
+        )
 
 
 def _watch_cluster(cluster: Cluster, settings: MemberSettings) -> None:

@@ -160,7 +160,7 @@ class MemberDirectory:
     def _is_same_file(self, lock: PosixLock, name: str) -> bool:
         try:
             return os.path.samestat(os.fstat(lock.fileno()), os.stat(f"{self.path}/{name}"))
-        except FileNotFoundError:
+        except (FileNotFoundError, NotADirectoryError):
             return False
 
     def describe_holder(self) -> str:

@@ -105,7 +105,8 @@ class Server:
     """
     Runs a member once, from start to stop, and decides when it should stop. Not thread-safe.
 
-    The caller starts `driver`, polls `should_stop`, and then calls `finish` and `release`.
+    The caller starts `driver`, polls `should_stop`, and then calls `finish` and `release`. `coordlib serve` always
+    needs its member, so it polls only `is_removed` and the driver.
 
     Args:
         version: The version that the member runs with.
@@ -140,7 +141,7 @@ class Server:
             self._last_needed_ms = now
             return False
 
-        if self._is_removed():
+        if self.is_removed():
             return True
         try:
             attached = self._directory.attached()
@@ -182,7 +183,7 @@ class Server:
         # Do not make way for an older version, which may be the only one attached while our killed workers restart.
         return successor.made_ms >= self._version.made_ms
 
-    def _is_removed(self) -> bool:
+    def is_removed(self) -> bool:
         """Return True if the directory, or at least its lock file, has been deleted or replaced."""
         with contextlib.suppress(OSError):  # if the disk is failing, the member's next write will show it
             return not self._directory.is_lock_intact(self._lock)
@@ -197,7 +198,7 @@ class Server:
         driver = self.driver
         driver.stop(STOP_SECONDS)
         error = driver.error
-        if self._is_removed():
+        if self.is_removed():
             return error, False
         run = replace(self._directory.read_run(), is_running=False, problem=str(error or ""))
         if error is not None:

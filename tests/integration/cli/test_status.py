@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
@@ -318,6 +319,33 @@ def test_a_second_serve_is_refused_and_leaves_the_first_running(tmp_path: Path, 
         assert "is in use" in cli.refusal("serve")
         assert "a leads term 1" in cli("status")
         served.stop()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("shards", "options", "replacement"),
+    [(1, "", None), (1, "", Path.mkdir), (1, "", Path.touch), (1, "--http 127.0.0.1:0", None), (2, "", None)],
+)
+def test_serve_fails_when_its_directory_vanishes(
+    tmp_path: Path, cli: CommandLine, shards: int, options: str, replacement: Callable[[Path], None] | None
+) -> None:
+    cli.use(Members(["a"], tmp_path, shards), "a")
+    with closing(ServeProcess(tmp_path, f"--data-dir data {options}")) as served:
+        assert any("serves cluster" in line for line in served.process.stdout or ())
+        (tmp_path / "data").rename(tmp_path / "moved")
+        if replacement is not None:
+            replacement(tmp_path / "data")
+        _, errors = served.process.communicate(timeout=50)
+    assert served.process.returncode == 2 and "the directory back" in errors and "Traceback" not in errors, errors
+
+
+@pytest.mark.slow
+def test_serve_fails_when_its_directory_vanishes_while_it_waits_for_others(tmp_path: Path, cli: CommandLine) -> None:
+    cli.use(Members(["a", "b"], tmp_path), "a")
+    with closing(ServeProcess(tmp_path, "--verbose")) as served:
+        assert any("node started" in line for line in served.process.stderr or ())
+        (tmp_path / "a").rename(tmp_path / "moved")
+        assert served.process.wait(50) == 2
 
 
 def test_serve_gives_up_after_its_start_timeout(tmp_path: Path, cli: CommandLine) -> None:
