@@ -65,6 +65,9 @@ def event(target: Any = None, /, *, upcasters: Sequence[Upcaster] = (), formerly
             remove an upcaster.
         formerly: Earlier names under which events of this type were stored.
 
+    Raises:
+        FlavourError: The method is an `async def` or a generator, or wraps one.
+
     .. versionadded:: 0.1
     """
 

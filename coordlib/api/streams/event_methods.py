@@ -34,7 +34,7 @@ from coordlib.api.streams.event_types import (
     is_event_class,
     type_of,
 )
-from coordlib.errors import UsageError
+from coordlib.errors import FlavourError, UsageError
 from coordlib.system import fork
 
 __all__ = ["EventMethod"]
@@ -50,6 +50,11 @@ class _FieldSpec(NamedTuple):
     options: Any  # the result of `dataclasses.field`
 
 
+def _defers_its_body(function: Callable[..., Any]) -> bool:
+    checks = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
+    return any(check(function) for check in checks)
+
+
 class EventMethod(Generic[P]):
     """
     An aggregate's method that has been declared as an event. Its arguments are the fields of the event.
@@ -62,6 +67,11 @@ class EventMethod(Generic[P]):
     """
 
     def __init__(self, function: Callable[Concatenate[Any, P], None], declared: Declaration) -> None:
+        if _defers_its_body(inspect.unwrap(function, stop=_defers_its_body)):
+            raise FlavourError(
+                f"the event method {function.__name__} is an `async def` or a generator, so its body would never run. "
+                "Use a plain `def` without `yield`, even with an AsyncCluster, and do any I/O before you call it"
+            )
         self._function: Callable[..., None] = function
         self._declared = declared
         # The classes whose bodies contain this method. The first one defines it. Any others have borrowed it with an

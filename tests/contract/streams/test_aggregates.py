@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field, make_dataclass
 from enum import Enum
+from functools import wraps
 from typing import Any, Literal, assert_type
 from uuid import UUID
 
@@ -16,7 +19,14 @@ from coordlib import Aggregate
 from coordlib.api.encoding.value_types import describe
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.repositories import CACHE_AFTER_EVENTS
-from coordlib.errors import RevisionCompacted, TransactionConflict, UsageError, ValueUnreadable, VersionConflict
+from coordlib.errors import (
+    FlavourError,
+    RevisionCompacted,
+    TransactionConflict,
+    UsageError,
+    ValueUnreadable,
+    VersionConflict,
+)
 from coordlib.testing import given, stored
 from coordlib.types import Aggregates
 from tests.support.accounts import Account, Overdrawn, Renamed
@@ -581,6 +591,24 @@ def test_pydantic_and_msgspec_classes_can_be_events(library: str) -> None:
 
 
 # --- declarations
+
+
+@pytest.mark.parametrize("declare", [coordlib.event, coordlib.event("Named")], ids=["bare", "named"])
+def test_an_event_method_whose_body_would_never_run_is_refused(declare: Any) -> None:
+    async def coroutine(self: Aggregate) -> None: ...
+
+    def generator(self: Aggregate) -> Iterator[None]:
+        yield
+
+    async def async_generator(self: Aggregate) -> AsyncIterator[None]:
+        yield
+
+    @wraps(lambda self: None)
+    async def async_wrapper(self: Aggregate) -> None: ...
+
+    for method in (coroutine, generator, async_generator, async_wrapper, contextmanager(generator)):
+        with pytest.raises(FlavourError, match="Use a plain `def`"):
+            declare(method)
 
 
 def test_invalid_declarations_are_refused() -> None:
