@@ -342,7 +342,7 @@ def _commit_state_only_gen(tx: TransactionRecord, context: CommitContext) -> OpG
         tx.become(State.UNKNOWN)
         raise TransactionOutcomeUnknown(
             f"the reply to the commit of transaction {text_of(tx.identify())} was lost: all of its changes take "
-            "effect, or none. Read the values again before you repeat it",
+            f"effect, or none. Read the values again before you repeat it. The cause was: {error}",
             gtid=tx.gtid,
         ) from error
     result = _read_decision(tx, context, reply)
@@ -513,7 +513,9 @@ def _resolve_gen(tx: TransactionRecord, context: CommitContext, cause: CoordErro
     except CoordError as error:
         tx.become(State.UNKNOWN)
         leave_to_recovery(tx, context)
-        raise unknown_outcome_error(tx, "the cluster did not answer in time", error) from cause
+        unknown = unknown_outcome_error(tx, "the cluster did not answer in time", error)
+        unknown.extend_message(f"The cause was: {cause}")
+        raise unknown from cause
     try:
         return _read_decision(tx, context, reply)
     except TransactionAborted as error:

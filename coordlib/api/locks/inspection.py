@@ -11,10 +11,9 @@ of all earlier grants. `spec.keys` has the encoded names of the lock, of which o
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import Any, Final, Literal, NamedTuple
 
-from coordlib.api.base import Node, ask_gen
+from coordlib.api.base import Node, ask_gen, mention_outage
 from coordlib.api.locks.acquisition import acquisitions_of
 from coordlib.api.locks.spec import LockSpec, wait_ms
 from coordlib.errors import CommitTimeout, CoordError, DefiniteError, LockTimeout
@@ -31,6 +30,7 @@ __all__ = [
     "LockInfoState",
     "break_gen",
     "contenders_gen",
+    "describe_holder",
     "explain_gen",
     "info_gen",
     "locked_gen",
@@ -128,7 +128,7 @@ def explain_gen(spec: LockSpec, error: LockTimeout) -> OpGen[None]:
         reply = yield Request(RequestKind.QUERY, body, deadline_ms)
         return commands.decode_reply(reply)
 
-    with suppress(CoordError):
+    try:
         (obstacle_fields,) = yield from query_gen(Locks.obstacle.encode(spec.keys, spec.permits))
         if obstacle_fields is None:
             error.extend_message("It has been released since")
@@ -141,6 +141,15 @@ def explain_gen(spec: LockSpec, error: LockTimeout) -> OpGen[None]:
         (rows,) = yield from query_gen(Locks.contenders.encode(obstacle.name))
         contenders = [ContenderRow(*row) for row in rows]
         error.extend_message(_describe_contention(node, obstacle, report, contenders))
+    except CoordError:
+        mention_outage(node, error)
+
+
+def describe_holder(info: LockInfo) -> str:
+    """Return a phrase such as "is held by 'web-1'" for a lock that has waiters."""
+    if info.state == "free":  # a multilock at the head of the queue is waiting for another of its names
+        return _EXPLANATIONS["waiting"].format("another waiter")
+    return _EXPLANATIONS[info.state].format(_describe_process(info.owner))
 
 
 def _describe_obstacle(spec: LockSpec, obstacle: LockObstacle) -> str:
@@ -170,11 +179,15 @@ def _describe_contention(node: Node, obstacle: LockObstacle, report: LockReport,
     return f"It has been held{by_whom} for {held_ms[holder.token] / 1000:.1f} s, and has {queue}"
 
 
+def _describe_process(owner: str) -> str:
+    return repr(owner) if owner else "a process whose session has ended"
+
+
 def _describe_owner(node: Node, session: int, owner: str, token: int) -> str:
     """Name the process that has a lock. If it is this one, also name the thread or task."""
     view = node.driver.view  # this process's session
     if session != view.session_id:
-        return repr(owner) if owner else "a process whose session has ended"
+        return _describe_process(owner)
     holds = []  # one for each `with` block or call of `acquire()` that is using this grant
     for acquisition in acquisitions_of(view):
         if acquisition.token == token:

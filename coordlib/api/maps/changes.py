@@ -16,7 +16,7 @@ from functools import lru_cache, partial
 from inspect import isawaitable, iscoroutine
 from typing import Any, Final, TypeVar, cast
 
-from coordlib.api.base import ABSENT, Absent, Node, Revision, ask_gen, deadline_of, retry_in_outage_gen
+from coordlib.api.base import ABSENT, Absent, Node, Revision, ask_gen, deadline_of, mention_outage, retry_in_outage_gen
 from coordlib.api.encoding.codec import Span, decode_key
 from coordlib.api.feeds.feed import Feed
 from coordlib.errors import FlavourError, RevisionCompacted, UsageError, WaitTimeout
@@ -148,7 +148,9 @@ def wait_for_gen(
                 if predicate is None or _is_true(predicate(value)):
                     return value
         if node.clock() >= until_ms:
-            raise WaitTimeout(f"key {decode_key(key)!r} did not reach the expected state within {timeout:g} s")
+            timed_out = WaitTimeout(f"key {decode_key(key)!r} did not reach the expected state within {timeout:g} s")
+            mention_outage(node, timed_out)
+            raise timed_out
 
 
 def _is_true(result: object) -> bool:

@@ -194,7 +194,9 @@ class _BarrierBase:
                     # That did not raise, so the party's key is already gone. Wait for the changes that show why.
                     break_at_ms = give_up_ms
             if node.clock() >= give_up_ms:
-                raise CommitTimeout(f"barrier {self.name!r}: no answer in time; the others may have passed it")
+                raise CommitTimeout(
+                    f"barrier {self.name!r}: no answer in time; the others may have passed it. Check `coordlib status`"
+                )
 
     def _catch_up_gen(self, cache: WatchCache, party: str, until_ms: int) -> OpGen[Collection[str] | None]:
         """

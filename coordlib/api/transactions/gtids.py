@@ -69,7 +69,10 @@ class GtidSource:
             if session := self._node.driver.view.session_id:
                 return session
             if self._node.clock() >= deadline_ms:
-                raise NoQuorum("this process has no session in the cluster at the moment; nothing was begun")
+                raise NoQuorum(
+                    "this process has no session in the cluster at the moment; nothing was begun. "
+                    "Check `coordlib status`"
+                )
             yield Pause(SESSION_POLL_SECONDS)
 
     def time_until_gen(self, session: int, deadline_ms: int, expected_ms: int) -> OpGen[int]:

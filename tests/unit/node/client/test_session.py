@@ -160,6 +160,24 @@ def test_losing_a_session_fails_sent_requests_and_moves_unsent_commands_to_the_n
     assert [(r.session, r.sequence) for r in client.flush()] == [(78, 1)]
 
 
+@pytest.mark.parametrize("kind", [RequestKind.COMMAND, RequestKind.QUERY, RequestKind.WAIT])
+@pytest.mark.parametrize("sign", ["none", "disconnected", "leaderless", "suspended", "lost"])
+def test_an_unanswered_request_reports_an_outage_only_if_there_is_a_sign_of_one(
+    client: Client, kind: int, sign: str
+) -> None:
+    client.session.why_no_quorum = lambda: ["n2 is down"]
+    timeout_ms = {"suspended": TIMING.session_ttl_ms // 2, "lost": TIMING.session_ttl_ms}.get(sign, 100)
+    call = client.call(kind=kind, timeout_ms=timeout_ms)
+    (request,) = client.flush()
+    if sign == "disconnected":
+        client.lead("")
+    elif sign == "leaderless":
+        client.answer(request, ReplyStatus.NOT_LEADER)
+    client.tick(timeout_ms)
+    assert "`coordlib status`" in str(call.error)
+    assert ("n2 is down" in str(call.error)) == (sign != "none")
+
+
 def test_a_request_for_a_lost_session_is_refused(client: Client) -> None:
     view = client.session.view
     client.tick(TIMING.session_ttl_ms)
