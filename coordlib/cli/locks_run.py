@@ -16,19 +16,24 @@ import os
 import signal
 import subprocess
 import time
-from contextlib import closing, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from types import FrameType
 from typing import Final
 
 from coordlib import system
 from coordlib.api.cluster.cluster import Cluster
 from coordlib.api.locks.grants import Grant
+from coordlib.api.locks.inspection import describe_holder
+from coordlib.api.locks.lock import Lock
 from coordlib.cli.options import ENVIRONMENT_HELP, add_setting_options
 from coordlib.cli.output import show_error
 from coordlib.cli.standby import StandbyMember
 from coordlib.config.model import milliseconds
 from coordlib.errors import CoordError, LockLost, LockTimeout, UsageError
+from coordlib.node.flag import Flag
 from coordlib.system import fork
+from coordlib.system.threads import DaemonThread
 
 __all__ = ["add_arguments", "run"]
 
@@ -41,6 +46,9 @@ EXIT_NOT_FOUND: Final = 127
 EXIT_SIGNAL_BASE: Final = 128  # a shell reports death by signal N as 128 + N
 
 POLL_SECONDS: Final = 0.02
+
+NOTICE_SECONDS: Final = 10.0
+"""How long to wait before naming the lock's holder. Brief waits stay quiet, because cron mails any output."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -107,7 +115,10 @@ def _run_and_report(cluster: Cluster, command: _Command, arguments: argparse.Nam
 
 def _run_locked(cluster: Cluster, command: _Command, arguments: argparse.Namespace) -> int:
     lock = cluster.lock(arguments.lock, timeout=arguments.wait)
-    with lock as grant:
+    notice = nullcontext() if arguments.skip else _reporting_holder(lock)
+    with ExitStack() as stack:
+        with notice:
+            grant = stack.enter_context(lock)
         try:
             command.start(grant)
         except OSError as error:
@@ -120,6 +131,32 @@ def _run_locked(cluster: Cluster, command: _Command, arguments: argparse.Namespa
             # cluster object still waits briefly for the release.
             lock.release(wait=False)
         return status
+
+
+@contextmanager
+def _reporting_holder(lock: Lock) -> Iterator[None]:
+    """
+    Name the holder of `lock` on standard error, once, if the block lasts longer than `NOTICE_SECONDS`.
+
+    A separate thread does this and is never waited for, so it cannot affect the request for the lock.
+    """
+    finished = Flag()
+
+    def report() -> None:
+        while not finished.wait(NOTICE_SECONDS):
+            try:
+                info = lock.info()
+            except CoordError:
+                continue  # the request for the lock reports an outage itself
+            if info.waiters and not finished.is_set():
+                show_error(f"coordlib locks run: waiting for lock {lock.name!r}, which {describe_holder(info)}")
+                return
+
+    DaemonThread(report, name="coordlib-lock-notice").start()
+    try:
+        yield
+    finally:
+        finished.set()
 
 
 def _fail(message: object, status: int) -> int:

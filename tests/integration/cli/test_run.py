@@ -22,10 +22,10 @@ pytestmark = pytest.mark.usefixtures("cluster")
 
 
 @contextmanager
-def running(*arguments: str, **options: Any) -> Iterator[subprocess.Popen[str]]:
+def running(*arguments: str, program: list[str] = RUN, **options: Any) -> Iterator[subprocess.Popen[str]]:
     """Start `coordlib locks run` without a terminal, as cron does."""
     options |= {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-    with subprocess.Popen([*RUN, *arguments], text=True, start_new_session=True, **options) as wrapper:
+    with subprocess.Popen([*program, *arguments], text=True, start_new_session=True, **options) as wrapper:
         try:
             yield wrapper
         finally:
@@ -74,6 +74,35 @@ def test_a_busy_lock_is_skipped_or_times_out(cluster: Cluster) -> None:
         assert run_to_completion("--skip", "a", "--", "echo", "ran") == (0, "", "")
         status, output, errors = run_to_completion("a", "--timeout", "0.01", "--", "echo", "ran")
         assert (status, output) == (124, "") and cluster.lock("a").info().owner in errors
+
+
+WITH_AN_EARLY_NOTICE_AND_A_FAILED_LOOKUP = """
+import sys
+from coordlib import Lock, NoQuorum
+from coordlib.cli import locks_run, main
+
+def fail_once(lock, info=Lock.info):
+    Lock.info = info
+    raise NoQuorum("no answer")
+
+Lock.info = fail_once
+locks_run.NOTICE_SECONDS = 0.01
+sys.exit(main(["locks", "run", *sys.argv[1:]]))
+"""
+
+
+@pytest.mark.slow
+def test_a_long_wait_names_the_holder_once_unless_it_may_be_skipped(cluster: Cluster) -> None:
+    program = [sys.executable, "-c", WITH_AN_EARLY_NOTICE_AND_A_FAILED_LOOKUP]
+    lock = cluster.lock("a")
+    assert lock.acquire()
+    with running("a", "--", "echo", "ran", program=program) as wrapper:
+        assert wrapper.stderr is not None
+        assert f"waiting for lock 'a', which is held by {lock.info().owner!r}" in wrapper.stderr.readline()
+        with running("a", "--skip", "--timeout", "0.3", "--", "echo", "ran", program=program) as skipping:
+            assert (*skipping.communicate(), skipping.returncode) == ("", "", 0)
+        lock.release()
+        assert (read_line(wrapper), wrapper.stderr.read(), wrapper.wait()) == ("ran", "", 0)
 
 
 @pytest.mark.slow
