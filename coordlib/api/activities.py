@@ -15,8 +15,12 @@ Closing refuses new activities, because a thread that works in a loop would othe
 activity encloses may still begin others, since it may need them in order to finish. Closing then waits for the running
 activities, except for those that are overdue and those that cannot finish while the closing thread is blocked.
 
+A thread pool does not pass on context variables, so its jobs cannot be told from unrelated work. While work from before
+`close()` is running, closing therefore *admits* whatever may be helping it, from any thread. Admitted work is waited
+for, but nothing that began after `close()` extends the period of admission.
+
 Invariant: an activity is either refused or seen by `close()`. `Activities.try_add` adds the activity to the record and
-then checks again that closing has not begun, while `close()` marks that it has begun and then reads the record. Neither
+then checks again that it is accepted, while `close()` ends the period of admission and then reads the record. Neither
 takes a lock, because a signal handler may close the cluster object at any moment.
 """
 
@@ -43,7 +47,7 @@ from coordlib.operations.aio import asyncio
 from coordlib.operations.request import FOREVER_MS, OpGen, Pause
 from coordlib.system.shutdown import QUIET_SECONDS
 
-__all__ = ["HUNG_MS", "Activities", "Activity", "ActivityKind", "closing_error"]
+__all__ = ["ANY_WORK", "HUNG_MS", "Activities", "Activity", "ActivityKind", "closing_error"]
 
 log = logging.getLogger("coordlib")
 
@@ -74,12 +78,24 @@ class ActivityKind(Enum):
     """Hooks or background tasks that run after the request that registered them."""
 
 
+ANY_WORK: Final = frozenset(ActivityKind)
+
+
+class _Origin(Enum):
+    """Why an activity was allowed to begin."""
+
+    EARLIER = auto()  # `close()` had not been called
+    CONTINUING = auto()  # it belongs to work that was already accepted
+    ADMITTED = auto()  # it may be helping earlier work, or only admitted activities enclose it
+
+
 class _Phase(IntEnum):
     """The steps of stopping. The phase only moves forward."""
 
     OPEN = auto()
     HANDLERS_STOPPED = auto()  # the web server was told to terminate: no new handlers, but other work is still accepted
-    CLOSING = auto()  # `close()` refuses new work, and is waiting for the work in progress
+    ADMITTING = auto()  # `close()` is waiting for earlier work, and refuses new work unless it may be helping with that
+    FINISHING = auto()  # `close()` refuses all new work, and is waiting for the remaining activities
     DRAINED = auto()  # `close()` has stopped waiting
 
 
@@ -101,26 +117,39 @@ class Activity:
         name: A noun phrase for messages, such as "a transaction".
         expires_ms: The time, on the node's clock, at which the work is overdue and `close()` stops waiting for it.
         gtid: The id of the transaction that cannot finish before this activity does, or b"" if there is none.
+        may_help: The kinds of earlier work for whose sake this activity is admitted during closing.
 
     Attributes:
         loop: The event loop that runs a coroutine for which the owner is waiting, if any. The work cannot finish while
             that loop is blocked.
+        is_leadership: True if the activity is the grant of an election.
+        origin: Set by the record if the activity begins during closing.
     """
 
     loop: asyncio.AbstractEventLoop | None = None
+    is_leadership = False
+    origin = _Origin.EARLIER
     _owner: ref[Owner] | None = None  # weak, so that an abandoned task can still be destroyed
 
     def __init__(
-        self, record: Activities, kind: ActivityKind, name: str, expires_ms: int = FOREVER_MS, gtid: bytes = b""
+        self,
+        record: Activities,
+        kind: ActivityKind,
+        name: str,
+        expires_ms: int = FOREVER_MS,
+        gtid: bytes = b"",
+        *,
+        may_help: Collection[ActivityKind] = (),
     ) -> None:
         self.kind = kind
         self.name = name
+        self.may_help = may_help
         self._record = record
         self._expires_ms = expires_ms
         self._gtid = gtid
 
     def begin(self) -> None:
-        """Add this activity to the record and enter it. Raise `ClusterClosed` if `Activities.accepts` refuses it."""
+        """Add this activity to the record and enter it. Raise `ClusterClosed` if the record refuses it."""
         if not self._record.try_add(self):
             raise closing_error(self.name)
         self.enter()
@@ -198,6 +227,10 @@ class Activity:
     def is_overdue(self, now_ms: int) -> bool:
         return now_ms >= self._expires_ms
 
+    def is_hung(self, now_ms: int) -> bool:
+        """Return True for a handler that is taking suspiciously long. Unlike overdue work, it may still succeed."""
+        return False
+
     def depends_on(self, others: Collection[Activity]) -> bool:
         """Return True if this activity needs one of `others` to continue, because they are in the same transaction."""
         return bool(self.gtid) and any(other.gtid == self.gtid for other in others)
@@ -227,7 +260,7 @@ class Activities:
 
     * `wait_for_outcomes` refuses nothing. It is for a web server that stops in a process that may continue.
     * `stop_handlers` refuses new handlers. It is for a web server that was told to terminate.
-    * `drain` refuses all new work except hooks. It is for `close()`.
+    * `drain` refuses all new work except hooks and admitted work. It is for `close()`.
     """
 
     def __init__(self, clock: Callable[[], int]) -> None:
@@ -235,6 +268,7 @@ class Activities:
         self._phase = _Phase.OPEN
         self._all: dict[Activity, None] = {}  # an ordered set, which is copied before iteration
         self._waiting_in_close: set[Activity] = set()  # the activities from which `close()` was called
+        self._awaits_hung_handlers = False
 
     def __contains__(self, activity: Activity) -> bool:
         return activity in self._all
@@ -244,18 +278,43 @@ class Activities:
 
     def add(self, activity: Activity) -> None:
         """Add `activity`, even if new work is being refused."""
+        if self.is_closing:
+            activity.origin = _Origin.CONTINUING
         self._all[activity] = None
 
     def try_add(self, activity: Activity) -> bool:
         """Add `activity` and return True, unless it is new work and that is being refused."""
-        if not self.accepts(activity.kind):
+        if not self.try_accept(activity):
             # Refuse without adding the activity even briefly, or a caller that retries could keep `close()` waiting.
             return False
-        self.add(activity)
-        if self.accepts(activity.kind):  # `close()` may have begun in the meantime: see the module's invariant
+        self._all[activity] = None
+        if self.try_accept(activity):  # `close()` may have begun in the meantime: see the module's invariant
             return True
         self.discard(activity)
         return False
+
+    def try_accept(self, activity: Activity) -> bool:
+        """Return True if the caller may begin `activity`, and set its `origin`. Unlike `accepts`, this admits work."""
+        if activity.kind is not ActivityKind.APPLICATION:
+            return self.accepts(activity.kind)
+        if not self.is_closing:
+            return True
+        outer = [other for other in self.enclosing() if other is not activity]
+        if any(other.origin is not _Origin.ADMITTED for other in outer):
+            activity.origin = _Origin.CONTINUING
+            return True
+        if not activity.may_help:
+            return False
+        activity.origin = _Origin.ADMITTED
+        return bool(outer) or self._is_admitting_for(activity.may_help)
+
+    def _is_admitting_for(self, kinds: Collection[ActivityKind]) -> bool:
+        """Return True if `close()` is still waiting for earlier work of one of these kinds."""
+        if self._phase is not _Phase.ADMITTING:
+            return False
+        candidates = self._all.copy().keys() - self._waiting_in_close.copy()
+        earlier = [activity for activity in candidates if activity.origin is _Origin.EARLIER and activity.kind in kinds]
+        return any(activity.is_running and not self._has_given_up_on(activity) for activity in earlier)
 
     def discard(self, activity: Activity) -> None:
         self._all.pop(activity, None)
@@ -265,18 +324,34 @@ class Activities:
         Return True if the caller may begin work of this kind.
 
         Hooks are always accepted, because they complete earlier work. Handlers are refused as soon as stopping begins.
-        Other work is refused once `close()` has been called, unless a running activity encloses the caller.
+        Other work is refused once `close()` has been called, unless the caller is part of a running activity that was
+        not merely admitted.
         """
         if self._phase is _Phase.OPEN or kind is ActivityKind.HOOK:
             return True
         if kind is ActivityKind.HANDLER:
             return False
-        return not self.is_closing or bool(self.enclosing())
+        return not self.is_closing or any(activity.origin is not _Origin.ADMITTED for activity in self.enclosing())
 
     def check_accepts(self, what: str) -> None:
         """Raise `ClusterClosed` for the work `what`, unless the caller may begin new work."""
         if not self.accepts(ActivityKind.APPLICATION):
             raise closing_error(what)
+
+    def check_leader_may_wait(self) -> None:
+        """
+        Raise `ClusterClosed` if closing has begun, and leading an election is the caller's only work in progress.
+
+        Iterators call this before each poll, because a leader cannot check `should_stop` while it waits for an item.
+        """
+        if not self.is_closing:
+            return
+        enclosing = self.enclosing()
+        if enclosing and all(activity.is_leadership for activity in enclosing):
+            raise ClusterClosed(
+                "the cluster object is closing, so this leader has stopped waiting for changes and events. "
+                "Leave the election, so that another process can take over"
+            )
 
     def enclosing(self) -> list[Activity]:
         """
@@ -293,11 +368,15 @@ class Activities:
 
     @property
     def is_closing(self) -> bool:
-        return self._phase >= _Phase.CLOSING
+        return self._phase >= _Phase.ADMITTING
 
     def begin_closing(self) -> None:
         """Refuse new work and ask the workers and the holders of locks to stop, without waiting."""
-        self._advance(_Phase.CLOSING)
+        self._advance(_Phase.ADMITTING)
+
+    def include_hung_handlers(self) -> None:
+        """Make every wait include hung handlers, so that a second `close()`, as at exit, does not give up on them."""
+        self._awaits_hung_handlers = True
 
     def drain(self, timeout_seconds: float, *, is_exiting: bool) -> None:
         """
@@ -306,10 +385,14 @@ class Activities:
         Args:
             is_exiting: True in an exit handler. See `Activity.is_awaited_at_exit`.
         """
+
+        def is_wanted(activity: Activity) -> bool:
+            return not is_exiting or activity.is_awaited_at_exit or activity.origin is _Origin.ADMITTED
+
         try:
             self.begin_closing()
             self._waiting_in_close.update(self.enclosing())
-            self._wait(lambda activity: activity.is_awaited_at_exit or not is_exiting, timeout_seconds)
+            self._wait(is_wanted, timeout_seconds, ends_admission=True)
             self._warn_of_lost_hooks()
         finally:
             self._phase = _Phase.DRAINED
@@ -327,7 +410,7 @@ class Activities:
 
     def wait_until_drained_gen(self, should_return: Callable[[], bool]) -> OpGen[None]:
         """Wait while `close()` is waiting for work that the caller is not part of, or until `should_return()`."""
-        while self._phase is _Phase.CLOSING and not self.enclosing() and not should_return():
+        while self.is_closing and self._phase is not _Phase.DRAINED and not self.enclosing() and not should_return():
             yield Pause(POLL_SECONDS)
 
     def _advance(self, phase: _Phase) -> None:
@@ -335,12 +418,18 @@ class Activities:
         for activity in self._all.copy():
             activity.ask_to_stop()
 
-    def _wait(self, is_wanted: Callable[[Activity], bool], timeout_seconds: float) -> None:
+    def _wait(
+        self, is_wanted: Callable[[Activity], bool], timeout_seconds: float, *, ends_admission: bool = False
+    ) -> None:
         """Poll until no activity that matches `is_wanted` is worth waiting for, or until the timeout expires."""
         began = time.monotonic()
         has_logged = False
         while self._phase is not _Phase.DRAINED:  # a concurrent `close()` may stop waiting, which ends this wait too
             unfinished = list(filter(is_wanted, self._able_to_finish()))
+            has_earlier_work = any(activity.origin is _Origin.EARLIER for activity in unfinished)
+            if ends_admission and self._phase is _Phase.ADMITTING and not has_earlier_work:
+                self._phase = _Phase.FINISHING
+                continue  # more work may have been admitted since the record was read
             if not unfinished:
                 return
             waited = time.monotonic() - began
@@ -360,8 +449,11 @@ class Activities:
         running = [activity for activity in activities if activity.is_running]
         blocked = {activity for activity in running if self._is_blocked_by_caller(activity)}
         stuck = _with_dependents(blocked, activities.keys(), running)  # waiting for these would deadlock
+        return [activity for activity in running if activity not in stuck and not self._has_given_up_on(activity)]
+
+    def _has_given_up_on(self, activity: Activity) -> bool:
         now_ms = self._clock()
-        return [activity for activity in running if activity not in stuck and not activity.is_overdue(now_ms)]
+        return activity.is_overdue(now_ms) or (activity.is_hung(now_ms) and not self._awaits_hung_handlers)
 
     def _is_blocked_by_caller(self, activity: Activity) -> bool:
         """Return True if the work of `activity` cannot continue while the caller is waiting."""

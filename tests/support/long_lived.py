@@ -41,12 +41,14 @@ class Feature:
         is_fenced: Work that has outlived its session cannot commit.
         redelivers: Another process receives a job that was cut off.
         needs_an_answer: Without a quorum, it raises an error instead of waiting.
+        is_admitted: It may begin while `close()` is waiting for a lock block, which it might be helping.
     """
 
     is_exclusive: bool = False
     is_fenced: bool = False
     redelivers: bool = False
     needs_an_answer: bool = False
+    is_admitted: bool = False
 
     @property
     def name(self) -> str:
@@ -230,8 +232,8 @@ FEATURES = [
     ElectionBlock(is_exclusive=True, is_fenced=True),
     Locked(is_exclusive=True, is_fenced=True),
     LeaderOnly(is_exclusive=True, is_fenced=True, needs_an_answer=True),
-    Transaction(needs_an_answer=True),
-    CommitHook(needs_an_answer=True),
+    Transaction(needs_an_answer=True, is_admitted=True),
+    CommitHook(needs_an_answer=True, is_admitted=True),
     Service(),
     ServiceInTransaction(),
     ConsumerGroup(is_exclusive=True, redelivers=True),

@@ -73,7 +73,7 @@ class WorkerActivity(Activity):
     """
     A worker's entry in the cluster object's record of the work in progress.
 
-    `Cluster.close` asks the worker to stop. It then waits for the events in progress, unless a handler is hung.
+    `Cluster.close` asks the worker to stop. It then waits for the events in progress.
     """
 
     def __init__(self, record: Activities, name: str, worker: Worker, runner: Runner) -> None:
@@ -85,7 +85,7 @@ class WorkerActivity(Activity):
     def is_running(self) -> bool:
         return self._worker.is_busy
 
-    def is_overdue(self, now_ms: int) -> bool:
+    def is_hung(self, now_ms: int) -> bool:
         return self.runner._hung_calls.error is not None
 
     def ask_to_stop(self) -> None:

@@ -116,6 +116,7 @@ class FeedIteratorBase(Generic[T]):
         """Wait until an item is available or the iterator is closed."""
         yield from self._fetch_start_gen()
         while not self._found and not self._is_closed:
+            self._node.activities.check_leader_may_wait()
             yield from self._advance_gen()
 
     def _advance_gen(self) -> OpGen[None]:

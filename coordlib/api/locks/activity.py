@@ -16,6 +16,7 @@ __all__ = ["LockActivity"]
 class _AcquisitionView(LockClaim, Protocol):
     """The part of an `Acquisition`, which is one request for a lock and the resulting grant, that is used here."""
 
+    is_leadership: bool
     stop_checker: Owner | None  # the last thread or task that checked `grant.should_stop`
 
     @property
@@ -45,7 +46,10 @@ class LockActivity(Activity):
     """
 
     def __init__(self, record: Activities, acquisition: _AcquisitionView) -> None:
-        super().__init__(record, ActivityKind.APPLICATION, acquisition.name)
+        # A lock is not admitted for the sake of another block, or threads would keep taking locks while a holder stops.
+        may_help = () if acquisition.is_leadership else (ActivityKind.HANDLER,)
+        super().__init__(record, ActivityKind.APPLICATION, acquisition.name, may_help=may_help)
+        self.is_leadership = acquisition.is_leadership
         self._acquisition = acquisition
 
     @property

@@ -159,6 +159,7 @@ class _ReplicaWatchBase(WatchBase[K, V]):
                 raise ForkedError(
                     "this watch was started before a fork or a restart and no longer receives changes: start a new one"
                 )
+            node.activities.check_leader_may_wait()
             # A `Join` step sends nothing. It passes itself to its callback, and waits until it is given a reply. At its
             # deadline it raises NoQuorum, which here only means that nothing has changed yet.
             with suppress(NoQuorum):

@@ -113,6 +113,17 @@ class _OverdueWatches(set[object]):
         self.clear()
 
 
+class _CallbackActivity(Activity):
+    """A running callback of a watch, registered so that `Cluster.close` waits for it."""
+
+    def __init__(self, node: Node, map_name: str) -> None:
+        super().__init__(node.activities, ActivityKind.HANDLER, f"a watch of map {map_name!r}")
+        self._hung_at_ms = node.clock() + HUNG_MS
+
+    def is_hung(self, now_ms: int) -> bool:
+        return now_ms >= self._hung_at_ms
+
+
 class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     """
     The base class of `Watch` and `AsyncWatch`.
@@ -339,19 +350,13 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
             return
         # Entering the activity raises if the cluster object is closing. Take the change only afterwards, because
         # `revision` counts a change as delivered as soon as it has been taken.
-        with self._callback_activity():
+        with _CallbackActivity(self._node, self._name):
             if self._change_in_callback is None:
                 self._change_in_callback = self._take()
             change = self._change_in_callback
             self._track_reported_key(change)
             yield from self._call_and_log_errors_gen(partial(self._on_change, change))
             self._change_in_callback = None
-
-    def _callback_activity(self) -> Activity:
-        """Return a context manager that registers a running callback, so that closing the cluster waits for it."""
-        name = f"a watch of map {self._name!r}"
-        hung_at_ms = self._node.clock() + HUNG_MS
-        return Activity(self._node.activities, ActivityKind.HANDLER, name, hung_at_ms)
 
     def _track_reported_key(self, change: Change[K, V]) -> None:
         if change.value is ABSENT:
@@ -398,7 +403,7 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         """Call `on_reload`, queue the changes that report a scan, and make the feed continue after `revision`."""
         rows = self._rows_of_reload(revision, keys_and_values)
         if self._on_reload is not None and not self._is_closed:
-            with self._callback_activity():
+            with _CallbackActivity(self._node, self._name):
                 yield from self._call_and_log_errors_gen(self._on_reload)
         self._revision_before_reload = self.revision
         self._feed.move_to(revision, rows)
@@ -492,9 +497,9 @@ class Watch(WatchBase[K, V], FeedIterator[Change[K, V]]):
                 print(change.value)
 
     Iteration blocks until the next change arrives, and stops when `close()` is called. It raises ClusterClosed if the
-    cluster is closed. After Ctrl-C or another error, iterating again resumes after the last change that was returned. A
-    forked child resumes at the same point, independently of its parent, unless the map is eventual, in which case it
-    gets a ForkedError.
+    cluster is closed, or earlier in an election block (see `Cluster.close`). After Ctrl-C or another error, iterating
+    again resumes after the last change that was returned. A forked child resumes at the same point, independently of
+    its parent, unless the map is eventual, in which case it gets a ForkedError.
 
     Iteration raises RevisionCompacted if the watch has fallen so far behind that the map no longer retains the next
     changes, or if the revision `since` was lost in a restore. In that case, read the map again and start a new watch.

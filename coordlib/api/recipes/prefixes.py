@@ -324,6 +324,7 @@ class _ObserverBase(FeedIteratorBase[T]):
         """Wait until there is a state that differs from the last one, or until the iterator is closed."""
         cache = self._cache
         while not self._next and not self._is_closed:
+            self._node.activities.check_leader_may_wait()
             yield from cache.follow_gen(raise_no_quorum=True)
             if cache.is_loaded and not cache.feed.found:  # all fetched changes have been applied
                 state = self._state_of(cache.items)
@@ -343,8 +344,8 @@ class Observer(_ObserverBase[T], FeedIterator[T]):
 
     A slow consumer may skip intermediate states, but always receives the latest one and never goes back to an older
     one. Like a `Watch`, the iterator raises NoQuorum during an outage and can be resumed afterwards. It raises
-    ClusterClosed when the cluster is closed. Only one thread at a time may iterate, but any thread may call `close()`
-    to stop the iteration.
+    ClusterClosed when the cluster is closed, or earlier in an election block (see `Cluster.close`). Only one thread at
+    a time may iterate, but any thread may call `close()` to stop the iteration.
 
     .. versionadded:: 0.1
     """

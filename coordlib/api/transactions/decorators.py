@@ -17,7 +17,7 @@ import functools
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, ParamSpec, TypeVar, cast
 
-from coordlib.api.activities import Activity, ActivityKind
+from coordlib.api.activities import ANY_WORK, Activity, ActivityKind
 from coordlib.api.base import Node
 from coordlib.api.context.lookup import innermost_scope
 from coordlib.api.context.retry_queue import RetryTicket
@@ -167,7 +167,9 @@ class _Call:
         # `Cluster.close` refuses new work, but waits for each `Activity` in progress. The whole call is one activity,
         # including the pauses between its runs, so that `close` does not refuse a retry as new work.
         expires_ms = self._node.clock() + decorator.options.timeout_ms
-        self._activity = Activity(self._node.activities, ActivityKind.APPLICATION, "a transaction", expires_ms)
+        self._activity = Activity(
+            self._node.activities, ActivityKind.APPLICATION, "a transaction", expires_ms, may_help=ANY_WORK
+        )
 
         # The ticket is this call's place in the retry queues. A call inside another transaction gets none, because the
         # outer transaction may be at the head of the queue, or hold something that the call at the head needs.

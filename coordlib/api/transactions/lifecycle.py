@@ -27,7 +27,7 @@ from enum import Enum, auto
 from typing import Protocol
 
 from coordlib import patches
-from coordlib.api.activities import Activity, ActivityKind
+from coordlib.api.activities import ANY_WORK, Activity, ActivityKind
 from coordlib.api.context.scope import Scope, ScopeRole, TransactionBlock, reset_request_context
 from coordlib.api.locks.acquisition import hold_references
 from coordlib.api.routing import sender
@@ -137,7 +137,9 @@ class _BlockActivity(Activity):
 
     def __init__(self, scope: Scope) -> None:
         expires_ms = scope.work.expires_ms + GRACE_MS
-        super().__init__(scope.node.activities, ActivityKind.APPLICATION, "a transaction", expires_ms)
+        super().__init__(
+            scope.node.activities, ActivityKind.APPLICATION, "a transaction", expires_ms, may_help=ANY_WORK
+        )
         self._scope = scope
 
     def begin(self) -> None:

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from coordlib.api.activities import Activity, ActivityKind
+from coordlib.api.activities import ANY_WORK, Activity, ActivityKind
 from coordlib.api.base import Node
 from coordlib.api.context.lookup import check_for_escape, current_scope
 from coordlib.api.context.scope import Scope, current_context
@@ -96,7 +96,7 @@ class ServiceCaller:
             attempt_gen = partial(_send_to_host_gen, call, deadline_ms)
             name = f"a call to {self._name}.{operation}"
             # Record the call as work in progress, for `Cluster.close`.
-            with Activity(self._node.activities, ActivityKind.APPLICATION, name, deadline_ms):
+            with Activity(self._node.activities, ActivityKind.APPLICATION, name, deadline_ms, may_help=ANY_WORK):
                 answer = yield from self._try_hosts_gen(attempt_gen, deadline_ms)
         else:
             answer = yield from self._call_in_transaction_gen(scope, operation, payload)

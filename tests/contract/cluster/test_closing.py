@@ -7,9 +7,9 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 import pytest
@@ -42,13 +42,11 @@ def test_a_transactional_function_is_still_retried() -> None:
 @pytest.mark.parametrize(
     "start",
     [
-        lambda cluster: cluster.transaction().begin(),
-        lambda cluster: cluster.transactional(lambda: None)(),
-        lambda cluster: cluster.service("prices").look_up(),
+        lambda cluster: cluster.lock("other").acquire(),
         lambda cluster: cluster.once_per("report", 60),
         lambda cluster: cluster.start(),
     ],
-    ids=["transaction", "transactional", "call", "once_per", "start"],
+    ids=["lock", "once_per", "start"],
 )
 def test_new_work_is_refused_while_other_work_is_finishing(start: Callable[[coordlib.Cluster], object]) -> None:
     with coordlib.local() as cluster, cluster.lock("job"):
@@ -189,6 +187,171 @@ def test_a_projection_that_runs_in_an_election_block_lets_that_block_end() -> No
             assert not grant.lost
 
 
+# -- threads that may be helping the work in progress
+
+
+@contextmanager
+def running_handler(cluster: coordlib.Cluster) -> Iterator[None]:
+    """Keep the handler of a consumer group running for the duration of the block."""
+    has_begun = threading.Event()
+    may_finish = threading.Event()
+
+    def handle(event: object) -> None:
+        has_begun.set()
+        may_finish.wait()
+
+    cluster.stream("order-1").append(("Paid", {}))
+    with cluster.consumer_group("receipts", {"Paid": handle}):
+        try:
+            assert has_begun.wait(60)
+            yield
+        finally:
+            may_finish.set()
+
+
+def write_in_transaction(cluster: coordlib.Cluster) -> None:
+    with cluster.transaction(timeout=60), cluster.lock("invoices"):
+        cluster.map("invoices")["a"] = "sent"
+
+
+@pytest.mark.parametrize("shards", [1, 3])
+@pytest.mark.parametrize(
+    "job",
+    [
+        write_in_transaction,
+        lambda cluster: cluster.transactional(lambda: None)(),
+        lambda cluster: cluster.service("prices").look_up(),
+    ],
+    ids=["transaction", "transactional", "call"],
+)
+def test_a_pool_can_work_only_until_the_earlier_work_has_finished(job: Callable[..., None], shards: int) -> None:
+    with coordlib.local(shards=shards) as cluster, ThreadPoolExecutor(1) as pool, ThreadPoolExecutor(1) as other:
+
+        @cluster.participant("prices")
+        class Prices:
+            def look_up(self) -> None: ...
+
+        cluster.host_services()
+        admitted = ExitStack()
+        with cluster.lock("billing"):
+            cluster.close(timeout=None, wait=False)
+            pool.submit(job, cluster).result()
+            other.submit(admitted.enter_context, cluster.transaction(timeout=60)).result()
+            other.submit(admitted.enter_context, cluster.lock("invoices")).result()
+            other.submit(lambda: cluster.service("prices").look_up()).result()
+        with pytest.raises(ClusterClosed, match="no new work"):
+            pool.submit(job, cluster).result()
+        other.submit(job, cluster).result()
+        other.submit(admitted.close).result()
+
+
+def test_any_thread_can_take_a_lock_while_a_handler_is_finishing() -> None:
+    with coordlib.local() as cluster, ExitStack() as admitted:
+        with running_handler(cluster):
+            cluster.close(timeout=None, wait=False)
+            grant = admitted.enter_context(cluster.lock("a"))
+        with pytest.raises(ClusterClosed, match="no new work"):
+            Background(cluster.lock("b").acquire).result()
+        write_in_transaction(cluster)
+        assert grant.state == "held"
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        lambda cluster: cluster.election("vacant").campaign(),
+        lambda cluster: cluster.leader_only("won")(lambda: None)(),
+        lambda cluster: cluster.once_per("report", 60),
+    ],
+    ids=["election", "leader_only", "once_per"],
+)
+def test_leaderships_and_scheduled_runs_are_never_admitted(start: Callable[[coordlib.Cluster], object]) -> None:
+    with coordlib.local() as cluster, running_handler(cluster):
+        cluster.election("won").campaign()
+        cluster.close(timeout=None, wait=False)
+        with pytest.raises(ClusterClosed, match="no new work"):
+            start(cluster)
+        with cluster.lock("admitted"), cluster.lock("nested"), pytest.raises(ClusterClosed, match="no new work"):
+            start(cluster)
+
+
+# -- leaders that are waiting for changes
+
+ITERATORS: dict[str, Callable[[Any], Any]] = {
+    "watch": lambda cluster: cluster.map("jobs").watch(),
+    "eventual": lambda cluster: cluster.map("hints", consistency="eventual").watch(),
+    "subscription": lambda cluster: cluster.subscribe(),
+    "observer": lambda cluster: cluster.group("workers").watch(),
+}
+
+
+@pytest.mark.parametrize("kind", ITERATORS)
+def test_an_idle_leader_stops_waiting(kind: str) -> None:
+    def main(cluster: coordlib.Cluster) -> None:
+        def close_later() -> None:
+            time.sleep(5)
+            cluster.close()
+
+        with cluster.election("e") as grant, ITERATORS[kind](cluster) as items:
+            began = time.monotonic()
+            closing = Background(close_later)
+            with pytest.raises(ClusterClosed, match="this leader"):
+                list(items)
+            assert grant.state == "held"
+        assert time.monotonic() - began < 5 + 3  # in simulated time
+        closing.result()
+
+    run_simulated(main)
+
+
+@pytest.mark.parametrize("shards", [1, 3])
+@pytest.mark.parametrize("kind", ITERATORS)
+def test_the_tasks_of_a_leader_stop_waiting_too(kind: str, shards: int) -> None:
+    async def follow(items: Any) -> None:
+        async for _ in items:
+            pass
+
+    async def main() -> None:
+        async with (
+            coordlib.AsyncCluster.local(shards=shards) as cluster,
+            cluster.election("e"),
+            ITERATORS[kind](cluster) as items,
+        ):
+            await cluster.close(wait=False)
+            with pytest.raises(ClusterClosed, match="this leader"):
+                await asyncio.create_task(follow(items))
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("nesting", ["election lock", "lock election", "election transaction", "transaction election"])
+def test_a_leader_keeps_waiting_in_the_middle_of_other_work(nesting: str) -> None:
+    with coordlib.local() as cluster, cluster.map("jobs").watch() as changes, ExitStack() as stack:
+        blocks: dict[str, Any] = {
+            "election": cluster.election("e"),
+            "lock": cluster.lock("a"),
+            "transaction": cluster.transaction(timeout=60),
+        }
+        cluster.map("jobs")["a"] = 1
+        for name in nesting.split():
+            stack.enter_context(blocks[name])
+        cluster.close(timeout=None, wait=False)
+        assert next(changes).key == "a"
+
+
+def test_a_handler_keeps_waiting_inside_an_election() -> None:
+    seen: list[str] = []
+
+    def handle(event: object) -> None:
+        cluster.close(timeout=None, wait=False)
+        seen.append(next(events).type)
+
+    with coordlib.local() as cluster, cluster.subscribe() as events, cluster.election("e"):
+        cluster.stream("order-1").append(("Paid", {}))
+        cluster.consumer_group("receipts", {"Paid": handle}).run()
+    assert seen == ["Paid"]
+
+
 # -- work that cannot finish while `close()` waits
 
 
@@ -296,8 +459,11 @@ def hang_in_watch(cluster: coordlib.Cluster, hang: Callable[..., None]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("start", [hang_in_transaction, hang_in_consumer, hang_in_projection, hang_in_watch])
-def test_closing_gives_up_on_work_that_hangs(start: Callable[..., None]) -> None:
+@pytest.mark.parametrize(
+    ("start", "options"),
+    [(hang_in_transaction, {"timeout": None}), (hang_in_consumer, {}), (hang_in_projection, {}), (hang_in_watch, {})],
+)
+def test_closing_gives_up_on_work_that_hangs(start: Callable[..., None], options: dict[str, Any]) -> None:
     def main(cluster: coordlib.Cluster) -> None:
         has_begun = threading.Event()
 
@@ -310,8 +476,34 @@ def test_closing_gives_up_on_work_that_hangs(start: Callable[..., None]) -> None
         cluster.map("flags")["a"] = True
         has_begun.wait()
         began = time.monotonic()
-        cluster.close(timeout=None)
+        cluster.close(**options)
         assert 4 < time.monotonic() - began < 15  # in simulated time
+
+    run_simulated(main)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start", [hang_in_consumer, hang_in_projection, hang_in_watch])
+@pytest.mark.parametrize(("timeout", "wait"), [(60, True), (None, True), (60, False)])
+def test_an_explicit_timeout_lets_a_slow_handler_finish(
+    start: Callable[..., None], timeout: float | None, wait: bool
+) -> None:
+    def main(cluster: coordlib.Cluster) -> None:
+        has_begun = threading.Event()
+        has_finished = threading.Event()
+
+        def handle(*_: object) -> None:
+            has_begun.set()
+            time.sleep(20)
+            has_finished.set()
+
+        start(cluster, handle)
+        cluster.stream("order-1").append(("Paid", {}))
+        cluster.map("flags")["a"] = True
+        has_begun.wait()
+        cluster.close(timeout=timeout, wait=wait)
+        cluster.close()  # as at the end of `with cluster:`
+        assert has_finished.is_set()
 
     run_simulated(main)
 
@@ -352,3 +544,37 @@ have_begun.wait()
 def test_an_exiting_process_waits_for_handlers_but_not_for_its_own_daemon_threads() -> None:
     result = subprocess.run([sys.executable, "-c", EXITING], capture_output=True, text=True, check=True)
     assert result.stdout == "handled\n" and "a transaction" not in result.stderr
+
+
+ADMITTING_AT_EXIT = """
+import logging
+import threading
+import coordlib
+
+cluster = coordlib.local()
+has_begun, is_admitted, is_awaited = threading.Event(), threading.Event(), threading.Event()
+logging.getLogger("coordlib").addFilter(lambda record: "before stopping" in record.getMessage() and is_awaited.set())
+
+def work():
+    while not cluster._node.activities.is_closing:
+        cluster.map("flags").get("a")
+    with cluster.lock("a") as grant:
+        is_admitted.set()
+        is_awaited.wait()
+        print(grant.state == "held")
+
+def handle(event):
+    has_begun.set()
+    is_admitted.wait()
+
+cluster.consumer_group("receipts", {"Paid": handle}).start()
+cluster.stream("order-1").append(("Paid", {}))
+has_begun.wait()
+threading.Thread(target=work, daemon=True).start()
+"""
+
+
+@pytest.mark.slow
+def test_an_exiting_process_waits_for_the_work_that_it_has_admitted() -> None:
+    result = subprocess.run([sys.executable, "-c", ADMITTING_AT_EXIT], capture_output=True, text=True, check=True)
+    assert result.stdout == "True\n"

@@ -316,7 +316,7 @@ def test_work_in_progress_finishes_and_the_successor_does_the_rest(scene: Scene,
 
 @pytest.mark.slow
 @every_feature
-def test_no_new_work_starts_while_close_waits_for_something_else(scene: Scene, feature: Feature) -> None:
+def test_only_transactions_start_while_close_waits_for_a_lock_block(scene: Scene, feature: Feature) -> None:
     scene.first.begin_job(OtherWork())
     scene.first.use(feature)
     scene.first.terminate()
@@ -324,7 +324,7 @@ def test_no_new_work_starts_while_close_waits_for_something_else(scene: Scene, f
     scene.sim.run(2 * TURN_SECONDS)
     scene.first.continue_job()
     assert scene.first.has_closed
-    assert scene.first.seen == did(1)
+    assert sorted(scene.first.seen) == sorted(did(1, 2) if feature.is_admitted else did(1))
 
 
 @pytest.mark.slow
