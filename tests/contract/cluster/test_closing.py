@@ -494,7 +494,7 @@ def test_an_explicit_timeout_lets_a_slow_handler_finish(
 
         def handle(*_: object) -> None:
             has_begun.set()
-            time.sleep(20)
+            time.sleep(40)
             has_finished.set()
 
         start(cluster, handle)
