@@ -14,12 +14,14 @@ import gc
 import importlib
 import logging
 import os
+import re
 import sys
 from collections.abc import Callable, Sequence
 from typing import Final, NoReturn
 
 import coordlib
 from coordlib.cli.output import show_error
+from coordlib.credentials import redact
 from coordlib.errors import CoordError
 
 __all__ = ["main", "run_as_process"]
@@ -108,13 +110,17 @@ def _run(argv: list[str], after_imports: Callable[[], None]) -> int:
 
 
 class _Parser(argparse.ArgumentParser):
-    """A parser that lists its subcommands if none was given."""
+    """A parser that lists its subcommands if none was given, and whose errors do not repeat credentials."""
 
     def error(self, message: str) -> NoReturn:
         # argparse only reports this case as text: "the following arguments are required: COMMAND".
         if message.endswith(("required: COMMAND", "required: ACTION")):
             self.exit(EXIT_ERROR, self.format_help())
-        super().error(message)
+        # A password or token has no recognisable form. Hide the value of an unknown option such as --password, which
+        # argparse takes for the subcommand if it comes first.
+        message = re.sub(r"(--[\w-]*(?:secret|key|password|token)[ =])\S+", r"\1***", message)
+        message = re.sub(r"(invalid choice: )(?!'[a-z]+').*(?= \(choose)", r"\1***", message)
+        super().error(redact(message))
 
 
 def _command_of(argv: list[str]) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 
+from coordlib.credentials import redact
 from coordlib.escaping import printable, printable_lines
 
 __all__ = ["show", "show_error"]
@@ -15,6 +16,6 @@ def show(*lines: object, flush: bool = False) -> None:
 
 
 def show_error(message: str) -> None:
-    """Print a message, which may have several lines, to standard error."""
+    """Print a message, which may have several lines, to standard error. Credentials in it are redacted."""
     if sys.stderr is not None:  # if it is closed, `print` would fall back to standard output
-        print(printable_lines(message), file=sys.stderr)
+        print(printable_lines(redact(message)), file=sys.stderr)

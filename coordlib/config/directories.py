@@ -74,7 +74,7 @@ def prepare_local_dir(directory: str) -> dict[str, Any]:
             ownership.check_not_planted(secret_file)  # in a place like /tmp, another user may have put it there
     except OSError as exc:
         advice = ownership.chown_advice(exc, directory)
-        raise ConfigError(f"cannot write to local_dir {directory}: {exc.strerror or exc}{advice}") from exc
+        raise ConfigError(f"cannot write to local_dir {directory}: {exc.strerror or exc}{advice}") from None
     return {
         "cluster": "local",
         "node": "local",

@@ -35,7 +35,7 @@ class EtcdAddress:
     has_tls: bool = False
     user: str = ""
     password: str = field(default="", repr=False)
-    password_file: str = ""
+    password_file: str = field(default="", repr=False)  # it may be the password, by mistake
     ca_file: str = ""
     cert_file: str = ""
     key_file: str = ""

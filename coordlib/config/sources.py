@@ -23,6 +23,7 @@ from typing import Any, Final
 from coordlib.config.directories import FilePath, check_data_path, prepare_local_dir
 from coordlib.config.model import CLIENT_MODE_ADVICE, ClientSettings, Timing, check_secrets
 from coordlib.config.table import CLIENT, MEMBER, PATH, SETTINGS, convert, option_of, split_list, variable_of
+from coordlib.credentials import redact
 from coordlib.errors import ConfigError
 from coordlib.system import fork, ownership
 
@@ -96,8 +97,8 @@ def _warn_of_relative_directory(directory: str, resolved: str) -> None:
     log.warning(
         "COORDLIB_DATA_DIR is the relative path %r, so the data is in %s. A process with another working directory "
         "would start without that data, and could repeat ids and fencing tokens. Set it to an absolute path",
-        directory,
-        resolved,
+        redact(directory),
+        redact(resolved),
         extra={"event": "config.relative-data-dir"},
     )
 
@@ -272,9 +273,9 @@ def _read_file(path: str, names: Container[str]) -> dict[str, Any]:
         with open(path, "rb") as file:
             table = tomllib.load(file)
     except OSError as exc:
-        raise ConfigError(f"cannot read {path}: {exc.strerror or exc}") from exc
+        raise ConfigError(f"cannot read {path}: {exc.strerror or exc}") from None
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as exc:
-        raise ConfigError(f"{path} is not valid TOML: {exc}") from exc
+        raise ConfigError(f"{path} is not valid TOML: {exc}") from None
     base = os.path.dirname(os.path.abspath(path))
     values = {}
     for name, value in table.items():
@@ -295,8 +296,13 @@ def _read_secrets(path: str) -> list[str]:
         with open(path, encoding="utf-8") as file:
             return [line.strip() for line in file if line.strip() and not line.startswith("#")]
     except (OSError, UnicodeDecodeError) as exc:
+        if redact(str(path)) != str(path):
+            raise ConfigError(
+                f"cannot read secret_file {path}, which looks like a secret instead of a path. Give the path of a "
+                "file that contains the secret, or set COORDLIB_SECRET"
+            ) from None
         advice = ownership.chown_advice(exc, path) if isinstance(exc, OSError) else ""
-        raise ConfigError(f"cannot read secret_file {path}: {exc}{advice}") from exc
+        raise ConfigError(f"cannot read secret_file {path}: {exc}{advice}") from None
 
 
 def _did_you_mean(unknown: str, known: Iterable[str], spell: Callable[[str], str]) -> str:

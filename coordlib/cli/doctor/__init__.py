@@ -36,6 +36,7 @@ from coordlib.cli.settings import client_settings, member_arguments, stored_clus
 from coordlib.config.model import Timing, check_secrets
 from coordlib.config.sources import is_client_mode
 from coordlib.config.table import SETTINGS, variable_of
+from coordlib.credentials import redact
 from coordlib.errors import ConfigError, CoordError
 from coordlib.monitoring.observer import MonitoringClient
 from coordlib.sharding import endpoint_of
@@ -84,7 +85,7 @@ def run(arguments: argparse.Namespace) -> int:
     except CoordError as error:
         findings.append(Finding(FAIL, f"settings: {error}"))
     for finding in findings:
-        show(f"{finding.level:<5}{finding.text}")
+        show(f"{finding.level:<5}{redact(finding.text)}")
     return 1 if any(finding.level == FAIL for finding in findings) else 0
 
 

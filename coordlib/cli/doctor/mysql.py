@@ -46,9 +46,14 @@ def _connection_parameters(url: str) -> dict[str, Any]:
     database = parts.path[1:]  # without the slash
     if dialect not in ("mysql", "mariadb") or not database:
         raise ConfigError("--database takes a URL like mysql://user@host/name or mariadb://user@/name?unix_socket=PATH")
+    try:
+        port = parts.port or 3306
+    except ValueError:
+        # The error quotes the port, which may be the beginning of a password.
+        raise ConfigError("--database has an invalid port, or a password that belongs in MYSQL_PWD") from None
     return {
         "host": parts.hostname or "localhost",
-        "port": parts.port or 3306,
+        "port": port,
         "user": unquote(parts.username or ""),
         "password": unquote(parts.password or "") or os.environ.get("MYSQL_PWD", ""),
         "database": unquote(database),

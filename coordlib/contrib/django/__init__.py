@@ -28,6 +28,7 @@ from coordlib.contrib.web.callee import join_request, note_response, prepare_cal
 from coordlib.contrib.web.headers import ENVIRON_KEY
 from coordlib.contrib.web.paths import JoinablePaths
 from coordlib.contrib.web.responses import MiddlewareResponse
+from coordlib.credentials import hides_credentials
 from coordlib.databases.django.internals import Connection
 from coordlib.databases.django.migrations import deconstruct_default
 from coordlib.databases.django.patching import View, response_for_exception, wrap_views
@@ -48,13 +49,13 @@ def _cluster() -> Cluster:
     return cluster_of(getattr(settings, "COORDLIB_HANDLE", None))
 
 
+@hides_credentials
 def _databases() -> dict[str, dict[str, Any]]:
     """Return the options of the `Django` resource for each alias that takes part in transactions."""
+    # The option `finish_via` may have a password, so callers do not keep the options in variables.
     databases = getattr(settings, "COORDLIB_DATABASES", {alias: {} for alias in settings.DATABASES})
     if not isinstance(databases, dict) or not all(isinstance(options, dict) for options in databases.values()):
-        raise ConfigError(
-            f'COORDLIB_DATABASES must be a dict like {{"default": {{"name": "shop"}}}}; got {databases!r}'
-        )
+        raise ConfigError('COORDLIB_DATABASES must be a dict of dicts, like {"default": {"name": "shop"}}')
     return databases
 
 
@@ -157,12 +158,12 @@ def register_databases() -> None:
         ConfigError: One of these settings is invalid.
     """
     cluster = _cluster()
-    databases = _databases()
+    aliases = list(_databases())
     if declared_thread_locals():
         process_hook_states.add(THREAD_LOCALS)  # even if no database is registered
-    for alias in databases.keys() - aliases_of(cluster._find_transaction):
-        cluster.resource(Django(alias=alias, **databases[alias]))
-    lock_tables(getattr(settings, "COORDLIB_LOCKED_TABLES", []), list(databases))
+    for alias in set(aliases) - aliases_of(cluster._find_transaction):
+        cluster.resource(Django(alias=alias, **_databases()[alias]))
+    lock_tables(getattr(settings, "COORDLIB_LOCKED_TABLES", []), aliases)
 
 
 class TransactionMiddleware:

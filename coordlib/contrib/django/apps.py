@@ -44,7 +44,7 @@ class CoordlibConfig(AppConfig):  # type: ignore[misc]  # Django has no type hin
 
 def _before_migrate(using: str, plan: Sequence[object] | None = None, **_: object) -> None:
     """Finish the abandoned branches that could block a migration of the database `using`."""
-    from_settings = [Django(alias=alias, **options) for alias, options in _databases().items()]
+    from_settings = [Django(alias=alias, **_databases()[alias]) for alias in _databases()]
     # A resource that the application has already registered comes later, and so replaces the one from the settings.
     by_alias = {resource.alias: resource for resource in (*from_settings, *attached_resources())}
     resources = {resource.name: resource for resource in by_alias.values() if _may_block(resource, using)}

@@ -18,6 +18,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from functools import partial
 from typing import Any, Final
 
+from coordlib.credentials import hides_credentials
 from coordlib.databases.base import cleaning_up, explain_repeatable_read
 from coordlib.databases.django import patching
 from coordlib.databases.django.atomic_requests import mark_atomic_requests, take_over, try_to_commit_early
@@ -80,6 +81,7 @@ class Django(AliasResource):
         Added `finish_via`.
     """
 
+    @hides_credentials
     def __init__(
         self,
         name: str | None = None,

@@ -28,6 +28,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 
+from coordlib.credentials import hides_credentials
 from coordlib.databases.base import AdapterBranch, Phase, check_configure, explain_repeatable_read
 from coordlib.databases.mariadb import drivers, error_codes
 from coordlib.databases.mariadb.drivers import session_of
@@ -116,6 +117,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
     PREPARES: ClassVar[bool] = True
     """Whether branches may be asked to prepare, in which case the server's settings must make that safe."""
 
+    @hides_credentials
     def __init__(
         self,
         name: str,

@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
+from coordlib.credentials import hides_credentials
 from coordlib.databases.base import check_configure, missing_driver
 from coordlib.databases.flows import arun
 from coordlib.databases.pools import CONNECT_S, CONNECTIONS_MAX, IdleConnections, default_connect_s
@@ -69,6 +70,7 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
         Added `finish_via`.
     """
 
+    @hides_credentials
     def __init__(
         self,
         name: str,

@@ -25,6 +25,7 @@ import threading
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NoReturn, TypedDict, Unpack
 
+from coordlib.credentials import hides_credentials
 from coordlib.databases.orm import Adapter, make_adapter
 from coordlib.databases.sqlalchemy.branch import AsyncSQLAlchemyBranch, SQLAlchemyBranch
 from coordlib.databases.sqlalchemy.engine_resource import EngineResource
@@ -111,6 +112,7 @@ class SQLAlchemy(EngineResource[Session]):
     _DRIVERS = ("postgresql+psycopg", "postgresql+psycopg2", "mysql+pymysql", "mysql+mysqldb")
     _OPTIONS = set(_Options.__annotations__)
 
+    @hides_credentials
     def __init__(
         self,
         name: str,
@@ -175,6 +177,7 @@ class AsyncSQLAlchemy(EngineResource[NoReturn], AsyncResource[NoReturn, "AsyncSe
     _DRIVERS = ("postgresql+psycopg", "postgresql+asyncpg")
     _OPTIONS = set(_AsyncOptions.__annotations__)
 
+    @hides_credentials
     def __init__(
         self,
         name: str,

@@ -333,4 +333,5 @@ def _read_password(address: EtcdAddress) -> str:
     try:
         return address.password or Path(address.password_file).read_text("utf-8", "replace").rstrip("\r\n")
     except OSError as error:
-        raise _WrongSetting(f"cannot read password_file {address.password_file}: {error.strerror}") from error
+        # The path is left out, because it may be the password itself.
+        raise _WrongSetting(f"cannot read password_file: {error.strerror}. Check its path in `log`") from None

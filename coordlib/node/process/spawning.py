@@ -16,6 +16,7 @@ from dataclasses import asdict
 from typing import Final
 
 from coordlib.config.model import MemberSettings
+from coordlib.credentials import hides_credentials
 from coordlib.errors import CoordError, StartError
 from coordlib.machine import commands
 from coordlib.node.log_thread import log
@@ -39,6 +40,7 @@ class SpawnedMember:
             supervisor then reports the error itself.
     """
 
+    @hides_credentials
     def __init__(self, settings: MemberSettings, version: MemberVersion, lock: PosixLock) -> None:
         """Start the member process and transfer ownership of `lock` to it."""
         self.error: CoordError | None = None

@@ -59,3 +59,11 @@ def test_an_invalid_databases_setting_is_refused(databases: object, monkeypatch:
         configure(monkeypatch, cluster, COORDLIB_DATABASES=databases)
         with pytest.raises(coordlib.ConfigError, match="COORDLIB_DATABASES must be a dict"):
             register_databases()
+
+
+def test_an_invalid_databases_setting_does_not_reveal_a_password(monkeypatch: pytest.MonkeyPatch) -> None:
+    with coordlib.local() as cluster:
+        configure(monkeypatch, cluster, COORDLIB_DATABASES={"a": {"finish_via": {"password": "pw" * 3}}, "b": "shop"})
+        with pytest.raises(coordlib.ConfigError, match="must be a dict") as caught:
+            register_databases()
+    assert "pw" * 3 not in str(caught.getrepr(showlocals=True, truncate_locals=False))
