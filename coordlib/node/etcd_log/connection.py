@@ -46,8 +46,8 @@ RENEW_SECONDS: Final = 1.0  # half the shortest lease, which leaves time to try 
 LOGIN_SECONDS: Final = 5.0  # etcd hashes passwords slowly, and many members may start at once
 
 _NO_SPACE: Final = (
-    "etcd is full, and refuses all writes. Run `etcdctl compact`, `etcdctl defrag --cluster` and "
-    "`etcdctl alarm disarm`. Start etcd with --auto-compaction-retention"
+    "etcd is full, and refuses all writes. Run `etcdctl compact`, then `etcdctl defrag` on each server while it is a "
+    "follower, and `etcdctl alarm disarm`. Start etcd with --auto-compaction-retention"
 )
 # etcd's errors can be told apart only by their text. Source: rpctypes/error.go.
 # These mean that the auth token is no longer accepted.
