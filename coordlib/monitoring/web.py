@@ -8,16 +8,19 @@ The probes and the static files are public, and reveal nothing about the cluster
 *HTTP token*, a password that the operator chooses, in the Authorization header. No cookies are used, so another site
 cannot send requests on a user's behalf.
 
-Each blocking endpoint has its own small pool of threads, so that neither the application's endpoints nor many open
-status pages can delay a probe.
+Each blocking endpoint has its own threads, so that neither the application's endpoints nor many open status pages can
+delay a probe. Because anyone may request /readyz, concurrent requests share a check instead of queueing for a thread.
 """
 
 from __future__ import annotations
 
+import asyncio
 import hmac
 import os
 import re
+import threading
 from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import asdict, replace
 from importlib import resources
@@ -44,11 +47,14 @@ from coordlib.monitoring.overview import take_overview
 from coordlib.node.log_thread import log
 from coordlib.node.loop import monotonic_ms
 from coordlib.operations import request as operations
+from coordlib.system import fork
+from coordlib.system.threads import DaemonThread
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["ASGIApp", "make_application"]
 
 Endpoint: TypeAlias = Callable[[Request], Awaitable[Response]]
+Verdict: TypeAlias = tuple[int, str]  # an HTTP status and its explanation
 
 ANSWER_MS: Final = 2000  # how long the page waits for a member
 THREADS_MAX: Final = 4  # per endpoint
@@ -93,7 +99,7 @@ def make_application(
         routes=[
             *(Route(path, _static_file(name, media_type)) for path, (name, media_type) in _FILES.items()),
             Route("/livez", site.livez),
-            Route("/readyz", _in_thread(site.readyz)),
+            Route("/readyz", _shared(site.readiness)),
             Route("/metrics", site.guarded(site.metrics)),
             Route("/overview", site.guarded(site.overview)),
             Route("/break-lock", site.guarded(site.break_lock), methods=["POST"]),
@@ -131,6 +137,57 @@ def _in_thread(answer: Callable[[Request], Response]) -> Endpoint:
         return await to_thread.run_sync(answer, request, limiter=limiter)
 
     return endpoint
+
+
+def _shared(check: Callable[[], Verdict]) -> Endpoint:
+    """Wrap the blocking `check` in an endpoint whose concurrent requests share it."""
+    shared = fork.PerProcess(lambda: _SharedCheck(check))
+    limiter = CapacityLimiter(THREADS_MAX)
+
+    async def endpoint(_: Request) -> Response:
+        verdict = shared.get().request()
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:  # the server uses Trio
+            await to_thread.run_sync(verdict.result, limiter=limiter)
+        else:
+            await asyncio.wrap_future(verdict)
+        return _text(*verdict.result())
+
+    return endpoint
+
+
+class _SharedCheck:
+    """
+    A blocking check whose verdict is shared by concurrent requests, on any number of event loops.
+
+    One check runs at a time, and all requests that arrive in the meantime share the next one. A verdict is therefore
+    never older than its request, and no request waits for more than two checks.
+    """
+
+    def __init__(self, check: Callable[[], Verdict]) -> None:
+        self._check = check
+        self._running = threading.Lock()  # held during a check
+        self._lock = threading.Lock()  # guards `_next`
+        self._next: Future[Verdict] | None = None  # the check that has been requested, but has not begun
+
+    def request(self) -> Future[Verdict]:
+        with self._lock:
+            if self._next is None:
+                verdict: Future[Verdict] = Future()
+                verdict.set_running_or_notify_cancel()  # so that a cancelled request cannot cancel it for the others
+                DaemonThread(self._run, verdict, name="coordlib-readiness").start()
+                self._next = verdict
+            return self._next
+
+    def _run(self, verdict: Future[Verdict]) -> None:
+        with self._running:
+            with self._lock:
+                self._next = None
+            try:
+                verdict.set_result(self._check())
+            except BaseException as error:
+                verdict.set_exception(error)
 
 
 def _observer(node: MonitoredNode) -> MonitoringClient:
@@ -171,7 +228,7 @@ class _Site:
         # This must not depend on a quorum, because restarting the remaining members would only prolong an outage.
         return _text(200, "ok") if self._node.is_alive() else _text(503, "this process must be restarted")
 
-    def readyz(self, _: Request) -> Response:
+    def readiness(self) -> Verdict:
         try:
             status = self._stats()
         except CoordError:
@@ -181,12 +238,12 @@ class _Site:
         if not all("node" in shard for shard in shards):  # every complete status has this key
             # "client" is present if this process's client has answered, so it is this host's member that has not.
             reason = "the member does not answer" if "client" in status else "the node does not answer"
-            return _text(503, reason)
+            return 503, reason
         if not all(shard.get("leader") for shard in shards) or not self._node.is_ready():
-            return _text(503, "no contact with a leader")
+            return 503, "no contact with a leader"
         if not all(shard.get("is_current", True) for shard in shards):
-            return _text(503, "the member is catching up")
-        return _text(200, "ok")
+            return 503, "the member is catching up"
+        return 200, "ok"
 
     def guarded(self, answer: Callable[[Request], Response]) -> Endpoint:
         """Wrap the blocking handler `answer` in an endpoint that checks the token and then runs it on a thread."""

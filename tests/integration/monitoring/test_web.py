@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import socket
@@ -10,10 +11,14 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
+from queue import SimpleQueue
 from typing import Any
+from unittest.mock import Mock
 from urllib.parse import urlsplit
 from urllib.request import urlopen
 
+import anyio
+import httpx
 import pytest
 
 import coordlib
@@ -200,6 +205,57 @@ def test_a_member_that_is_behind_is_not_ready(cluster: coordlib.Cluster, site: S
     driver: Any = cluster._node.driver
     driver.ask(lambda: driver._kernel.session.freshness.leader_indexes.extend([1000, 1000]), 5)
     assert site.ask("readyz") == (503, "the member is catching up\n")
+
+
+async def _probe(application: Any) -> int:
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(application)) as client:
+        response = await client.get("http://shop/readyz")
+        return response.status_code
+
+
+def test_probes_that_arrive_during_a_check_share_the_next_one_even_if_some_are_cancelled(
+    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    healthy = cluster.stats()
+    statuses: SimpleQueue[dict[str, Any]] = SimpleQueue()
+    stats = Mock(side_effect=lambda: statuses.get(timeout=30))
+    monkeypatch.setattr(cluster, "_stats", stats)
+    application = cluster.asgi()
+
+    async def probe_often() -> list[int]:
+        arrivals = asyncio.Semaphore(0)
+
+        async def counted(*arguments: Any) -> None:
+            arrivals.release()
+            await application(*arguments)
+
+        probes = [asyncio.create_task(_probe(counted)) for _ in range(20)]
+        for _ in probes:
+            await arrivals.acquire()
+        probes[0].cancel()
+        await asyncio.wait(probes[:1])
+        statuses.put(healthy)
+        statuses.put({})
+        return await asyncio.gather(*probes[1:])
+
+    with site_of(application) as site, ThreadPoolExecutor(1) as pool:
+        first = pool.submit(site.ask, "readyz")
+        until(lambda: stats.called)
+        assert asyncio.run(probe_often()) == [503] * 19
+        assert first.result() == (200, "ok\n")
+    assert stats.call_count == 2
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+def test_an_unexpected_error_fails_only_its_own_readiness_check(
+    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch, backend: str
+) -> None:
+    pytest.importorskip(backend)
+    monkeypatch.setattr(cluster, "_stats", Mock(side_effect=[ZeroDivisionError, cluster.stats()]))
+    application = cluster.asgi()
+    with pytest.raises(ZeroDivisionError):
+        anyio.run(_probe, application, backend=backend)
+    assert anyio.run(_probe, application, backend=backend) == 200
 
 
 def test_closing_the_cluster_stops_the_status_pages_thread(cluster: coordlib.Cluster, site: Site) -> None:
