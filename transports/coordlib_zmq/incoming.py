@@ -7,6 +7,10 @@ libzmq's reports, and keeps a `RawConnection` for the operating system's socket 
 The reports identify a connection by its descriptor, whereas frames carry its *route*, the byte string by which the
 ROUTER socket addresses the peer. The transport links the two when a frame arrives. Until then, the peer is a
 *stranger*, whose connection may be closed to make room.
+
+Anyone who can reach the port can cause reports faster than Python handles them, and none may be skipped, because the
+system reuses descriptors. Their queue is therefore limited, so that libzmq accepts connections only as fast as their
+reports are read. Reading one queue's worth is a bounded amount of work, yet covers all reports from before it began.
 """
 
 from __future__ import annotations
@@ -155,9 +159,14 @@ class IncomingConnections:
         self._by_descriptor.clear()
         self.by_route.clear()
 
-    def read_reports(self, router: FrameSource, events: list[TransportEvent]) -> None:
-        """Process the reports of the router's monitor. A report about a socket has its descriptor as the value."""
-        for event, value in router.monitor.events():
+    def read_reports(self, router: FrameSource, events: list[TransportEvent], count_max: int) -> bool:
+        """
+        Process up to `count_max` of the router's reports, and return True if more may be waiting.
+
+        A report about a socket has its descriptor as the value.
+        """
+        router.monitor.limit_queue()  # not before the first poll, because a full queue would block `bind`
+        for count, (event, value) in enumerate(router.monitor.events(), start=1):
             if event == monitor.HANDSHAKE_SUCCEEDED:
                 self._handshake_count += 1
             elif event == monitor.ACCEPTED:
@@ -170,6 +179,9 @@ class IncomingConnections:
                 self._listeners.note_descriptor(value)
             elif event == monitor.ACCEPT_FAILED:
                 self._counters["accept_failed"] += 1
+            if count == count_max:
+                return True
+        return False
 
     def _on_accepted(self, fd: int) -> None:
         """Start tracking an incoming connection, and close one if there are now too many."""

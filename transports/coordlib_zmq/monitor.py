@@ -25,6 +25,7 @@ __all__ = [
     "HANDSHAKE_FAILED",
     "HANDSHAKE_SUCCEEDED",
     "LISTENING",
+    "REPORTS_MAX",
     "ROUTER_EVENTS",
     "Monitor",
     "failure_reason",
@@ -47,6 +48,9 @@ HANDSHAKE_FAILED: Final = _FAILED_AUTH | _FAILED_PROTOCOL | _FAILED_NO_DETAIL  #
 ROUTER_EVENTS: Final = LISTENING | ACCEPTED | ACCEPT_FAILED | DISCONNECTED | HANDSHAKE_SUCCEEDED | HANDSHAKE_FAILED
 CONNECTION_EVENTS: Final = CONNECTED | CONNECT_RETRIED | DISCONNECTED | HANDSHAKE_SUCCEEDED | HANDSHAKE_FAILED
 
+REPORTS_MAX: Final = 1024  # the capacity of a limited queue; a connection causes up to three events
+_SENDER_HWM: Final = 1000  # libzmq's end of the queue has the default high-water mark, which is added to ours
+
 _PROTOCOL_ERROR_CRYPTOGRAPHIC: Final = int(zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC)
 _NOBLOCK: Final = int(zmq.NOBLOCK)
 _HEADER: Final = struct.Struct("=HI")  # event, value; the second frame is the endpoint
@@ -65,7 +69,7 @@ class Monitor:
         fileno: A descriptor that becomes readable when there are new events.
     """
 
-    __slots__ = ("_pair", "fileno")
+    __slots__ = ("_is_limited", "_pair", "fileno")
 
     def __init__(
         self, context: zmq.Context[zmq.Socket[bytes]], watched: zmq.Socket[bytes], mask: int, number: int
@@ -74,14 +78,26 @@ class Monitor:
         watched.monitor(address, mask)
         pair = context.socket(zmq.PAIR)
         pair.setsockopt(zmq.LINGER, 0)
-        # Do not limit the queue of events. If it were full, libzmq's I/O thread would block inside the monitored
-        # socket, and closing that socket would then wait forever.
-        pair.setsockopt(zmq.RCVHWM, 0)
         pair.connect(address)
+        # The queue has no limit until `limit_queue`. If this were set before connecting, it could never be changed.
+        pair.setsockopt(zmq.RCVHWM, 0)
+        self._is_limited = False
         # libzmq signals the descriptor only after a reader has once found the socket empty. Reading EVENTS does that.
         pair.getsockopt(zmq.EVENTS)
         self._pair = pair
         self.fileno: int = pair.getsockopt(zmq.FD)  # type: ignore[assignment]
+
+    def limit_queue(self) -> None:
+        """
+        Let at most `REPORTS_MAX` events wait from now on.
+
+        libzmq never drops an event. If the queue is full, its I/O thread blocks until up to half of the events have
+        been read, or the context is terminated. In the meantime it serves no connection and accepts none. It also holds
+        a lock that the watched socket's `bind` and `monitor` need, so the reading thread must not call those.
+        """
+        if not self._is_limited:
+            self._is_limited = True
+            self._pair.setsockopt(zmq.RCVHWM, REPORTS_MAX - _SENDER_HWM)
 
     def events(self) -> Iterator[tuple[int, int]]:
         """

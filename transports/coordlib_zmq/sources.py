@@ -44,12 +44,6 @@ class FrameSource:
         self.raw = None
         self.is_discarding = False
 
-    def close_socket(self) -> None:
-        # Stop the monitor first, because an unread event would block libzmq's I/O thread.
-        self.socket.monitor(None, 0)
-        self.socket.close(0)  # do not linger to send queued frames
-        self.monitor.close()
-
 
 class OutgoingConnection(FrameSource):
     r"""
@@ -105,6 +99,12 @@ class OutgoingConnection(FrameSource):
     def is_awaiting_lookup(self) -> bool:
         """True if the next attempt is not scheduled, because the host name has to be resolved first."""
         return self.connect_at == math.inf
+
+    def close_socket(self) -> None:
+        # Stop the monitor first, because an unread event would block libzmq's I/O thread.
+        self.socket.monitor(None, 0)
+        self.socket.close(0)  # do not linger to send queued frames
+        self.monitor.close()
 
     def take_raw(self) -> RawConnection | None:
         """Return `raw`, and clear it."""

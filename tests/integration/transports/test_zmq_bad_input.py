@@ -26,6 +26,7 @@ from coordlib.system import raise_limit
 from coordlib.testing.ports import free_port
 from coordlib.wire.transport import ConnectionDown, ConnectionUp, HandshakeFailed, TransportKeys, TransportSettings
 from coordlib_zmq import ZmqTransport
+from coordlib_zmq.monitor import REPORTS_MAX
 from tests.support.conformance.transport import Station, cluster_keys, pump
 from tests.support.platforms import NEEDS_BYTE_COUNTERS
 
@@ -226,6 +227,68 @@ def test_a_peer_that_hangs_up_during_the_handshake_is_not_reported(service: Serv
         pass
     service.expect("hung_up")
     assert service.server.failures() == []
+
+
+def _knock(service: Service, count_max: int, timeout_seconds: float) -> int:
+    """Open and close connections until one is not greeted in time, and return the number that were greeted."""
+    for count in range(count_max):
+        with _raw(service) as raw:
+            raw.settimeout(timeout_seconds)
+            try:
+                raw.recv(1)
+            except TimeoutError:
+                return count
+    return count_max
+
+
+_PATIENT = pytest.mark.parametrize("service", [{"handshake_timeout_ms": 600_000}], indirect=True, ids=["patient"])
+
+
+@_PATIENT
+def test_a_flood_of_connections_is_held_back_and_handled_over_several_polls(service: Service) -> None:
+    greeted = _knock(service, REPORTS_MAX, timeout_seconds=0.3)
+    assert greeted < REPORTS_MAX
+    service.server.transport.poll(0)
+    assert service.server.transport.counters()["hung_up"] < REPORTS_MAX // 4
+    service.expect("hung_up", greeted)
+    connection = service.good.transport.connect(service.bound)
+    pump(service.server, service.good, until=lambda: service.good.saw(ConnectionUp(connection)))
+
+
+def test_a_transport_closes_while_it_holds_back_a_flood(service: Service) -> None:
+    _knock(service, REPORTS_MAX, timeout_seconds=0.3)
+    service.server.transport.close()
+    pump(service.good, until=lambda: service.good.saw(ConnectionDown(service.connection)))
+
+
+def test_a_flood_before_the_first_poll_does_not_block_another_bind() -> None:
+    """A member binds its port, reads its log, and only then binds the socket for its own host."""
+    with contextlib.closing(_open().transport) as transport:
+        port = int(transport.bind("tcp://127.0.0.1:0").rpartition(":")[2])
+        for _ in range(REPORTS_MAX):
+            with socket.create_connection(("127.0.0.1", port), 30) as raw:
+                raw.recv(1)
+        assert transport.bind("tcp://127.0.0.1:0")
+
+
+@_PATIENT
+def test_a_frame_is_traced_to_its_connection_despite_a_backlog_of_strangers(
+    service: Service, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coordlib_zmq.transport._ROUND_REPORTS_MAX", 1)  # so that the frame overtakes the reports
+    server = service.server
+    greeted = _knock(service, 150, timeout_seconds=30)
+
+    def has_frame() -> bool:
+        server.events += server.transport.poll(0)
+        return bool(server.frames)
+
+    connection = service.good.transport.connect(service.bound)
+    pump(service.good, until=lambda: has_frame() or service.good.transport.send(connection, b"hello"))
+    pump(service.good, until=has_frame)
+    service.expect("hung_up", greeted)
+    server.transport.drop_route(server.routes[0])
+    pump(server, service.good, until=lambda: service.good.saw(ConnectionDown(connection)))
 
 
 def test_an_unknown_client_key_is_refused_even_with_the_right_server_key(service: Service) -> None:
