@@ -122,12 +122,10 @@ class Activity:
     Attributes:
         loop: The event loop that runs a coroutine for which the owner is waiting, if any. The work cannot finish while
             that loop is blocked.
-        is_leadership: True if the activity is the grant of an election.
         origin: Set by the record if the activity begins during closing.
     """
 
     loop: asyncio.AbstractEventLoop | None = None
-    is_leadership = False
     origin = _Origin.EARLIER
     _owner: ref[Owner] | None = None  # weak, so that an abandoned task can still be destroyed
 
@@ -147,6 +145,7 @@ class Activity:
         self._record = record
         self._expires_ms = expires_ms
         self._gtid = gtid
+        self._outer = _entered.get()
 
     def begin(self) -> None:
         """Add this activity to the record and enter it. Raise `ClusterClosed` if the record refuses it."""
@@ -183,6 +182,12 @@ class Activity:
     @property
     def is_recorded(self) -> bool:
         return self in self._record
+
+    @property
+    def has_nested_work(self) -> bool:
+        """True if work that began inside this activity is running, possibly in another thread or task."""
+        nested = [other for other in self._record if ref(self) in other._outer]
+        return any(other.is_running and not other.is_idle_leadership for other in nested)
 
     # -- what `Activities` asks while it is stopping; subclasses override these to report the state of their work
 
@@ -223,6 +228,11 @@ class Activity:
             return True  # the activity has not been entered: it is waiting for a message or a thread of coordlib
         owner = self._owner()
         return owner is not None and not has_finished(owner) and runs_in_parallel(owner)
+
+    @property
+    def is_idle_leadership(self) -> bool:
+        """True for the grant of an election, unless the leader is known to have work besides the caller's wait."""
+        return False
 
     def is_overdue(self, now_ms: int) -> bool:
         return now_ms >= self._expires_ms
@@ -343,11 +353,12 @@ class Activities:
         Raise `ClusterClosed` if closing has begun, and leading an election is the caller's only work in progress.
 
         Iterators call this before each poll, because a leader cannot check `should_stop` while it waits for an item.
+        The error usually ends the election block, so it is withheld while the leader's other threads or tasks are busy.
         """
         if not self.is_closing:
             return
         enclosing = self.enclosing()
-        if enclosing and all(activity.is_leadership for activity in enclosing):
+        if enclosing and all(activity.is_idle_leadership for activity in enclosing):
             raise ClusterClosed(
                 "the cluster object is closing, so this leader has stopped waiting for changes and events. "
                 "Leave the election, so that another process can take over"

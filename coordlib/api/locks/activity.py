@@ -18,6 +18,7 @@ class _AcquisitionView(LockClaim, Protocol):
 
     is_leadership: bool
     stop_checker: Owner | None  # the last thread or task that checked `grant.should_stop`
+    has_reported_stop: bool
 
     @property
     def session(self) -> SessionView: ...
@@ -49,8 +50,9 @@ class LockActivity(Activity):
         # A lock is not admitted for the sake of another block, or threads would keep taking locks while a holder stops.
         may_help = () if acquisition.is_leadership else (ActivityKind.HANDLER,)
         super().__init__(record, ActivityKind.APPLICATION, acquisition.name, may_help=may_help)
-        self.is_leadership = acquisition.is_leadership
         self._acquisition = acquisition
+        if acquisition.is_leadership:
+            self.enter()  # for `has_nested_work`
 
     @property
     def _live_stop_checker(self) -> Owner | None:
@@ -95,6 +97,13 @@ class LockActivity(Activity):
         # generator, which another task can continue.
         owner = self.owner
         return owner is not None and runs_in_parallel(owner)
+
+    @property
+    def is_idle_leadership(self) -> bool:
+        if not self._acquisition.is_leadership or self.has_nested_work:
+            return False
+        # Another thread or task that checks `should_stop` is in the middle of a step until its next check.
+        return self._acquisition.has_reported_stop or self._live_stop_checker in (None, current_owner())
 
     def depends_on(self, others: Collection[Activity]) -> bool:
         """Return True if this request for the lock cannot be granted until one of `others` releases a lock."""

@@ -339,6 +339,51 @@ def test_a_leader_keeps_waiting_in_the_middle_of_other_work(nesting: str) -> Non
         assert next(changes).key == "a"
 
 
+@pytest.mark.parametrize("job", ["lock", "transaction", "step"])
+def test_a_leaders_watch_keeps_waiting_until_its_other_task_has_finished_its_job(job: str) -> None:
+    async def main() -> None:
+        async with (
+            coordlib.AsyncCluster.local() as cluster,
+            cluster.election("e") as grant,
+            cluster.map("settings").watch() as changes,
+        ):
+            has_begun = asyncio.Event()
+            may_finish = asyncio.Event()
+
+            async def do_job() -> None:
+                has_begun.set()
+                await may_finish.wait()
+
+            async def work() -> None:
+                if job == "step":
+                    while not grant.should_stop:
+                        await do_job()
+                else:
+                    async with cluster.lock("a") if job == "lock" else cluster.transaction(timeout=60):
+                        await do_job()
+                await asyncio.Event().wait()  # the task need not end
+
+            worker = asyncio.create_task(work())
+            await has_begun.wait()
+            await cluster.close(timeout=60, wait=False)
+            await cluster.map("settings").put("a", 1)
+            assert (await anext(changes)).key == "a"
+            may_finish.set()
+            with pytest.raises(ClusterClosed, match="this leader"):
+                await anext(changes)
+            worker.cancel()
+
+    asyncio.run(main())
+
+
+def test_neither_unrelated_work_nor_a_second_election_keeps_a_leader_waiting() -> None:
+    with coordlib.local() as cluster, running_handler(cluster), cluster.election("e") as grant, cluster.election("f"):
+        assert not grant.should_stop
+        cluster.close(timeout=60, wait=False)
+        with cluster.map("jobs").watch() as changes, pytest.raises(ClusterClosed, match="this leader"):
+            next(changes)
+
+
 def test_a_handler_keeps_waiting_inside_an_election() -> None:
     seen: list[str] = []
 
