@@ -123,6 +123,8 @@ def test_a_mistake_in_a_file_reveals_nothing(text: str, tmp_path: Path) -> None:
         (lambda: coordlib.connect_async(CLIENT_KEY, cluster="shop", secret=SECRET), "must look like"),
         (lambda: Cluster(**member()).asgi(token=f"{PASSWORD} "), "HTTP token"),
         (lambda: databases.PostgreSQL("orders", f"password=a {PASSWORD}"), "malformed"),
+        (lambda: databases.PostgreSQL(f"password={PASSWORD}", "orders"), "password="),
+        (lambda: Cluster(**member()).resource(f"postgresql://me:{PASSWORD}@db1"), "[Rr]esource"),  # type: ignore[type-var]
         (lambda: databases.MySQL("orders", password=PASSWORD, autocommit=True), "autocommit"),
         (
             lambda: databases.SQLAlchemy("a", create_engine("mysql+pymysql://"), finish_via={"password": PASSWORD}),
@@ -137,6 +139,12 @@ def test_a_mistake_in_an_argument_reveals_nothing(mistake: Callable[[], object],
 @pytest.mark.parametrize("changes", [{"sesion_ttl": 10}, {"data_dir": 7}])
 def test_a_type_error_reveals_nothing(changes: dict[str, int]) -> None:
     assert_fails_safely(lambda: Cluster(**member(**changes)), "sesion_ttl|not int", TypeError)
+
+
+def test_a_misspelt_parameter_of_mysql_reveals_nothing() -> None:
+    with coordlib.local() as cluster:
+        orders = cluster.resource(databases.MySQL("orders", username="me", password=PASSWORD))
+        assert_fails_safely(orders.prepared, "username", Exception)
 
 
 def test_an_unexpected_error_keeps_its_traceback() -> None:

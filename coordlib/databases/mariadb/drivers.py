@@ -14,6 +14,7 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any, Final
 
+from coordlib.credentials import hides_credentials
 from coordlib.databases.base import missing_driver, unwrap
 from coordlib.databases.mariadb import pymysql_internals
 from coordlib.databases.mariadb.mysqlclient_internals import MysqlclientSession
@@ -55,6 +56,7 @@ def check_patches(driver: str) -> None:
                 patch.fits(import_module("MySQLdb.connections").Connection)
 
 
+@hides_credentials
 def connect(driver: str, dial: Callable[..., Any], /, **parameters: Any) -> Any:
     """
     Open a connection by calling `dial`, which is or wraps the `connect` function of the module named `driver`.

@@ -333,5 +333,6 @@ def _read_password(address: EtcdAddress) -> str:
     try:
         return address.password or Path(address.password_file).read_text("utf-8", "replace").rstrip("\r\n")
     except OSError as error:
-        # The path is left out, because it may be the password itself.
-        raise _WrongSetting(f"cannot read password_file: {error.strerror}. Check its path in `log`") from None
+        # Anything but an absolute path may be the password itself.
+        shown = address.password_file if Path(address.password_file).is_absolute() else "***"
+        raise _WrongSetting(f"cannot read password_file {shown}: {error.strerror}") from None

@@ -153,6 +153,7 @@ def test_a_token_is_renewed_and_never_logged(secured: Secured, caplog: pytest.Lo
     [
         ("me:", "me:wrong-", "refuses the user or the password", True),
         ("me:.*@", "", "Check the user", True),
+        ("me:.*@(.*)", r"me@\1&password_file=/missing", "cannot read password_file /missing", True),
         ("me:(.*)@(.*)", r"me@\2&password_file=\1", "cannot read password_file", True),
         (r"\?", "/other?", "--prefix readwrite /other/shop/", True),
         ("ca_file=[^&]*", "", "certificate is not trusted", True),
