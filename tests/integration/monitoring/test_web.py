@@ -246,11 +246,10 @@ def test_probes_that_arrive_during_a_check_share_the_next_one_even_if_some_are_c
     assert stats.call_count == 2
 
 
-@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+@pytest.mark.parametrize("backend", ["asyncio", pytest.param("trio", marks=pytest.mark.slow)])
 def test_an_unexpected_error_fails_only_its_own_readiness_check(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch, backend: str
 ) -> None:
-    pytest.importorskip(backend)
     monkeypatch.setattr(cluster, "_stats", Mock(side_effect=[ZeroDivisionError, cluster.stats()]))
     application = cluster.asgi()
     with pytest.raises(ZeroDivisionError):
