@@ -32,6 +32,7 @@ PASSWORD = os.urandom(16).hex()
 KEYS = ClusterKeys.from_secrets([SECRET], "shop").epochs[0]
 CLIENT_KEY = KEYS.make_client_key(Claims("orders", KeyRole.CLIENT))
 ETCD_URL = f"etcd://me:{PASSWORD}==@127.0.0.1:1"
+DATABASE_URL: Any = f"postgresql://me:{PASSWORD}@db1"
 ENDPOINT = "tcp://127.0.0.1:1"
 
 
@@ -124,7 +125,7 @@ def test_a_mistake_in_a_file_reveals_nothing(text: str, tmp_path: Path) -> None:
         (lambda: Cluster(**member()).asgi(token=f"{PASSWORD} "), "HTTP token"),
         (lambda: databases.PostgreSQL("orders", f"password=a {PASSWORD}"), "malformed"),
         (lambda: databases.PostgreSQL(f"password={PASSWORD}", "orders"), "password="),
-        (lambda: Cluster(**member()).resource(f"postgresql://me:{PASSWORD}@db1"), "[Rr]esource"),  # type: ignore[type-var]
+        (lambda: Cluster(**member()).resource(DATABASE_URL), "a str is not a resource"),
         (lambda: databases.MySQL("orders", password=PASSWORD, autocommit=True), "autocommit"),
         (
             lambda: databases.SQLAlchemy("a", create_engine("mysql+pymysql://"), finish_via={"password": PASSWORD}),
@@ -144,7 +145,7 @@ def test_a_type_error_reveals_nothing(changes: dict[str, int]) -> None:
 def test_a_misspelt_parameter_of_mysql_reveals_nothing() -> None:
     with coordlib.local() as cluster:
         orders = cluster.resource(databases.MySQL("orders", username="me", password=PASSWORD))
-        assert_fails_safely(orders.prepared, "username", Exception)
+        assert_fails_safely(orders.prepared, "username", TypeError)
 
 
 def test_an_unexpected_error_keeps_its_traceback() -> None:
