@@ -1,5 +1,5 @@
 """
-Keeping credentials out of the errors that a mistake in the settings causes.
+Keeping credentials out of configuration errors.
 
 Sentry and pytest report the variables of each frame in a traceback, and a message may quote a credential that was given
 for the wrong setting. So every entry point that takes or reads a credential is decorated with `hides_credentials`. Once

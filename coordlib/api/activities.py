@@ -117,7 +117,7 @@ class Activity:
         name: A noun phrase for messages, such as "a transaction".
         expires_ms: The time, on the node's clock, at which the work is overdue and `close()` stops waiting for it.
         gtid: The id of the transaction that cannot finish before this activity does, or b"" if there is none.
-        may_help: The kinds of earlier work for whose sake this activity is admitted during closing.
+        may_help: During closing, this activity is admitted while earlier work of one of these kinds is running.
 
     Attributes:
         loop: The event loop that runs a coroutine for which the owner is waiting, if any. The work cannot finish while
@@ -350,7 +350,7 @@ class Activities:
 
     def check_leader_may_wait(self) -> None:
         """
-        Raise `ClusterClosed` if closing has begun, and leading an election is the caller's only work in progress.
+        Raise `ClusterClosed` if closing has begun and the caller is a leader with no other work in progress.
 
         Iterators call this before each poll, because a leader cannot check `should_stop` while it waits for an item.
         The error usually ends the election block, so it is withheld while the leader's other threads or tasks are busy.

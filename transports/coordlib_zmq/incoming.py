@@ -8,9 +8,9 @@ The reports identify a connection by its descriptor, whereas frames carry its *r
 ROUTER socket addresses the peer. The transport links the two when a frame arrives. Until then, the peer is a
 *stranger*, whose connection may be closed to make room.
 
-Anyone who can reach the port can cause reports faster than Python handles them, and none may be skipped, because the
-system reuses descriptors. Their queue is therefore limited, so that libzmq accepts connections only as fast as their
-reports are read. Reading one queue's worth is a bounded amount of work, yet covers all reports from before it began.
+A flood of connections can generate reports faster than Python handles them. We cannot skip any, because the system
+reuses descriptors. The queue of reports is therefore bounded, which makes libzmq wait before it accepts more
+connections. Reading as many reports as the queue can hold takes bounded time, and covers all that were already waiting.
 """
 
 from __future__ import annotations

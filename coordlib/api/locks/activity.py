@@ -47,7 +47,7 @@ class LockActivity(Activity):
     """
 
     def __init__(self, record: Activities, acquisition: _AcquisitionView) -> None:
-        # A lock is not admitted for the sake of another block, or threads would keep taking locks while a holder stops.
+        # Only a running handler admits new locks. If blocks did too, threads would keep locking while a holder stops.
         may_help = () if acquisition.is_leadership else (ActivityKind.HANDLER,)
         super().__init__(record, ActivityKind.APPLICATION, acquisition.name, may_help=may_help)
         self._acquisition = acquisition
