@@ -231,8 +231,11 @@ class Activity:
 
     @property
     def is_idle_leadership(self) -> bool:
-        """True for the grant of an election, unless the leader is known to have work besides the caller's wait."""
+        """True for the grant of an election, unless the leader is known to have work in progress."""
         return False
+
+    def mark_caller_idle(self) -> None:
+        """Record that the current thread or task is waiting for a change or an event."""
 
     def is_overdue(self, now_ms: int) -> bool:
         return now_ms >= self._expires_ms
@@ -358,6 +361,8 @@ class Activities:
         if not self.is_closing:
             return
         enclosing = self.enclosing()
+        for activity in enclosing:
+            activity.mark_caller_idle()
         if enclosing and all(activity.is_idle_leadership for activity in enclosing):
             raise ClusterClosed(
                 "the cluster object is closing, so this leader has stopped waiting for changes and events. "

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from typing import Protocol
+from weakref import ref
 
 from coordlib.api.activities import Activities, Activity, ActivityKind
 from coordlib.api.locks.deadlocks import LockClaim
@@ -18,7 +19,6 @@ class _AcquisitionView(LockClaim, Protocol):
 
     is_leadership: bool
     stop_checker: Owner | None  # the last thread or task that checked `grant.should_stop`
-    has_reported_stop: bool
 
     @property
     def session(self) -> SessionView: ...
@@ -51,6 +51,7 @@ class LockActivity(Activity):
         may_help = () if acquisition.is_leadership else (ActivityKind.HANDLER,)
         super().__init__(record, ActivityKind.APPLICATION, acquisition.name, may_help=may_help)
         self._acquisition = acquisition
+        self._busy: set[ref[Owner]] = set()  # not a `WeakSet`, which cannot be copied while another thread adds to it
         if acquisition.is_leadership:
             self.enter()  # for `has_nested_work`
 
@@ -102,8 +103,15 @@ class LockActivity(Activity):
     def is_idle_leadership(self) -> bool:
         if not self._acquisition.is_leadership or self.has_nested_work:
             return False
-        # Another thread or task that checks `should_stop` is in the middle of a step until its next check.
-        return self._acquisition.has_reported_stop or self._live_stop_checker in (None, current_owner())
+        workers = [reference() for reference in self._busy.copy()]
+        return all(worker is None or has_finished(worker) for worker in workers)
+
+    def mark_caller_busy(self) -> None:
+        """Record that the current thread or task checks `should_stop`, and so will finish its work unprompted."""
+        self._busy.add(ref(current_owner(), self._busy.discard))
+
+    def mark_caller_idle(self) -> None:
+        self._busy.discard(ref(current_owner()))
 
     def depends_on(self, others: Collection[Activity]) -> bool:
         """Return True if this request for the lock cannot be granted until one of `others` releases a lock."""

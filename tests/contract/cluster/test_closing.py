@@ -361,7 +361,7 @@ def test_a_leaders_watch_keeps_waiting_until_its_other_task_has_finished_its_job
                 else:
                     async with cluster.lock("a") if job == "lock" else cluster.transaction(timeout=60):
                         await do_job()
-                await asyncio.Event().wait()  # the task need not end
+                    await asyncio.Event().wait()  # the task need not end
 
             worker = asyncio.create_task(work())
             await has_begun.wait()
@@ -372,6 +372,36 @@ def test_a_leaders_watch_keeps_waiting_until_its_other_task_has_finished_its_job
             with pytest.raises(ClusterClosed, match="this leader"):
                 await anext(changes)
             worker.cancel()
+
+    asyncio.run(main())
+
+
+def test_a_leaders_watch_keeps_waiting_while_a_thread_that_was_told_to_stop_cleans_up() -> None:
+    with coordlib.local() as cluster, cluster.election("e") as grant, cluster.map("jobs").watch() as changes:
+        cluster.map("jobs")["a"] = 1
+        cluster.close(timeout=60, wait=False)
+        with ThreadPoolExecutor(1) as worker:
+            assert worker.submit(lambda: grant.should_stop).result()
+            assert grant.should_stop  # a later check by another thread must not hide the worker
+            assert next(changes).key == "a"
+        with pytest.raises(ClusterClosed, match="this leader"):
+            next(changes)
+
+
+def test_two_idle_tasks_that_check_should_stop_do_not_wait_for_each_other() -> None:
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster, cluster.election("e") as grant:
+            have_checked = asyncio.Barrier(2)
+
+            async def follow(name: str) -> None:
+                assert grant.should_stop
+                await have_checked.wait()
+                async with cluster.map(name).watch() as changes:
+                    with pytest.raises(ClusterClosed, match="this leader"):
+                        await anext(changes)
+
+            await cluster.close(timeout=60, wait=False)
+            await asyncio.gather(follow("jobs"), follow("settings"))
 
     asyncio.run(main())
 
