@@ -107,7 +107,7 @@ class LockActivity(Activity):
         return all(worker is None or has_finished(worker) for worker in workers)
 
     def mark_caller_busy(self) -> None:
-        """Record that the current thread or task checks `should_stop`, and so will finish its work unprompted."""
+        """Record that the current thread or task checks `should_stop`, so it can be expected to stop by itself."""
         self._busy.add(ref(current_owner(), self._busy.discard))
 
     def mark_caller_idle(self) -> None:
