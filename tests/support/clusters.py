@@ -16,7 +16,7 @@ from unittest.mock import patch
 import pytest
 
 import coordlib
-from coordlib.api.base import Node
+from coordlib.api.base import Node, ask_gen
 from coordlib.api.cluster import base as cluster_base
 from coordlib.api.routing import shard_for
 from coordlib.config.model import Tuning
@@ -80,11 +80,23 @@ def node_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> Node:
 def entries(cluster: coordlib.Cluster, node: Node | None = None) -> int:
     """Return the number of entries in the log of `node`, which defaults to `node_of(cluster)`."""
 
-    def ask_gen() -> OpGen[int]:
+    def read_gen() -> OpGen[int]:
         reply = yield Request(RequestKind.QUERY, Transactions.read.encode(), monotonic_ms() + 10_000)
         return int(decode_reply(reply)[1])
 
-    return (node or node_of(cluster)).run(ask_gen())
+    return (node or node_of(cluster)).run(read_gen())
+
+
+def settled_entries(cluster: coordlib.Cluster, node: Node | None = None) -> int:
+    """
+    Return `entries` once all commands that the node has sent are in the log, as the start of a count.
+
+    A new client resends the command that opens its session if it learns of the leader before it has the reply. The copy
+    has no effect, but it is an entry, and may be applied after `start()` has returned. Any later command follows it.
+    """
+    node = node or node_of(cluster)
+    node.run(ask_gen(node, RequestKind.COMMAND, Transactions.catch_up.encode(0)))  # changes nothing
+    return entries(cluster, node)
 
 
 def member_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> Any:

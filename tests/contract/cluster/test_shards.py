@@ -14,13 +14,14 @@ from contextlib import closing, contextmanager
 from itertools import islice
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
 import coordlib
 from coordlib import ConfigError, Equals, Put, StartError, UsageError
 from coordlib.api.base import ask_gen
+from coordlib.machine.machine import Machine
 from coordlib.machine.maps import Maps
 from coordlib.machine.transaction_replies import TxPage, TxRow, TxStatus
 from coordlib.operations.request import AllShards, Request, wake_all
@@ -83,12 +84,12 @@ def test_the_shard_of_a_name_never_changes() -> None:
 def test_the_first_use_of_a_client_goes_to_the_shard_of_the_name(
     cluster: coordlib.Cluster, client: coordlib.Cluster, use: Callable[..., object]
 ) -> None:
-    before = [shard["applied_index"] for shard in cluster.stats()["shards"]]
-    use(client, TAGS[2])
-    first, second, third = [
-        shard["applied_index"] - old for shard, old in zip(cluster.stats()["shards"], before, strict=True)
-    ]
-    assert first <= 1 and second <= 1 < third  # opening a session adds one entry to each shard
+    with patch.object(Machine, "check", autospec=True, side_effect=Machine.check) as check:
+        cluster.counter(f"{TAGS[2]}-marker").add()  # shows which machine belongs to the shard
+        use(client, TAGS[2])
+    # Every shard gets the command that opens a session, which is the only one without a session, and may get it twice.
+    expected, *used = [machine for (machine, session, *_), _ in check.call_args_list if session]
+    assert set(used) == {expected}
 
 
 def test_the_first_lock_of_a_client_expires_after_its_ttl(cluster: coordlib.Cluster, client: coordlib.Cluster) -> None:

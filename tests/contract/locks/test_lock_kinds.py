@@ -19,7 +19,7 @@ import pytest
 import coordlib
 from coordlib.node.member.requests import RequestService
 from coordlib.testing import Simulation
-from tests.support.clusters import LOCAL_OWNER, entries, node_of
+from tests.support.clusters import LOCAL_OWNER, entries, node_of, settled_entries
 from tests.support.locks import Make, every_kind, lose_session, run_simulated, wait_for_waiters
 from tests.support.programs import Background, Program, until
 
@@ -48,7 +48,7 @@ def test_a_multilock_takes_all_or_none_with_one_command(cluster: coordlib.Cluste
     with cluster.lock("b"):
         assert cluster.multilock(["a", "b"]).acquire(timeout=0.01) is None
         assert not cluster.lock("a").locked()
-    before = entries(cluster)
+    before = settled_entries(cluster)
     with cluster.multilock(["b", "a", "b"]) as grant:
         assert cluster.lock("a").info().token == cluster.lock("b").info().token == grant.token
     assert entries(cluster) == before + 2

@@ -12,14 +12,14 @@ from coordlib.cbor import encode
 from coordlib.errors import LockLost, QuotaExceeded, UsageError
 from coordlib.machine.transaction_replies import TxStatus
 from coordlib.types import BatchResult, Revision
-from tests.support.clusters import entries
+from tests.support.clusters import entries, settled_entries
 
 
 def test_all_writes_of_a_batch_are_one_entry(cluster: coordlib.Cluster) -> None:
     stock, orders = cluster.map("stock"), cluster.map("orders")
     stock["sku"] = 3
     stock["old"] = 1
-    before = entries(cluster)
+    before = settled_entries(cluster)
     result = (
         cluster.compare(Equals(stock, "sku", 3), Equals(orders, "o-1", ABSENT))
         .then(Put(stock, "sku", 2), Delete(stock, "old"), Put(orders, "o-1", {"sku": "sku"}))
@@ -69,7 +69,7 @@ def test_a_batch_without_conditions_writes_to_many_maps(cluster: coordlib.Cluste
 def test_conditions_without_writes_add_no_log_entry(cluster: coordlib.Cluster) -> None:
     stock = cluster.map("stock")
     stock.update(a=1, b=2)
-    before = entries(cluster)
+    before = settled_entries(cluster)
     assert cluster.compare(Equals(stock, "a", 1), Equals(stock, "b", 2)).commit() == (True, before, None)
     assert cluster.compare(Equals(stock, "a", 1), Equals(stock, "b", 1)).commit() == (False, before, 1)
     assert entries(cluster) == before

@@ -31,7 +31,7 @@ from coordlib.txn.branches import BranchFailed, BranchHeuristic, Finish, Prepare
 from coordlib.txn.gtid import BranchName, cluster_tag, join_gtid
 from coordlib.txn.outcomes import ALL_HIGHEST
 from coordlib.wire.messages import RequestKind
-from tests.support.clusters import entries
+from tests.support.clusters import entries, settled_entries
 from tests.support.forking import in_child
 from tests.support.programs import in_another_thread, service_of
 from tests.support.resources import OnePhaseStore, Store, resolve_gen, run_recovery
@@ -45,7 +45,7 @@ def time_ms(cluster: coordlib.Cluster) -> int:
 def test_all_writes_of_a_transaction_are_one_entry(cluster: coordlib.Cluster) -> None:
     stock, orders = cluster.map("stock"), cluster.map("orders")
     stock["sku"] = 3
-    before = entries(cluster)
+    before = settled_entries(cluster)
     with cluster.transaction() as tx:
         stock["sku"] -= 1
         orders["o-1"] = {"sku": "sku"}
@@ -62,7 +62,7 @@ def test_all_writes_of_a_transaction_are_one_entry(cluster: coordlib.Cluster) ->
 
 def test_a_block_that_raises_changes_nothing(cluster: coordlib.Cluster) -> None:
     stock = cluster.map("stock")
-    before = entries(cluster)
+    before = settled_entries(cluster)
     with pytest.raises(ValueError, match="no"), cluster.transaction():
         stock["sku"] = 1
         raise ValueError("no")
@@ -73,7 +73,7 @@ def test_a_block_that_raises_changes_nothing(cluster: coordlib.Cluster) -> None:
 def test_a_read_only_transaction_adds_no_log_entry(cluster: coordlib.Cluster) -> None:
     stock = cluster.map("stock")
     stock.update(a=1, b=2)
-    before = entries(cluster)
+    before = settled_entries(cluster)
     with cluster.transaction(read_only=True):
         assert stock["a"] + stock["b"] == 3
         assert stock.snapshot() == {"a": 1, "b": 2}
@@ -404,7 +404,7 @@ def test_a_transaction_commits_although_its_shard_is_hours_behind_another(
 def test_databases_and_maps_are_committed_together(cluster: coordlib.Cluster, stores: tuple[Store, Store]) -> None:
     orders, billing = stores
     stock = cluster.map("stock")
-    before = entries(cluster)
+    before = settled_entries(cluster)
     with cluster.transaction() as tx:
         tx.enlist(orders).append("order")
         tx.enlist(billing).append("bill")
@@ -433,7 +433,7 @@ def test_single_database_and_read_only_transactions_need_no_log_entry(
     cluster: coordlib.Cluster, stores: tuple[Store, Store]
 ) -> None:
     orders, billing = stores
-    before = entries(cluster)
+    before = settled_entries(cluster)
     with cluster.transaction() as tx:
         tx.enlist(orders).append("order")
     with cluster.transaction() as tx:
@@ -546,7 +546,7 @@ def test_stats_count_the_outcomes_of_transactions(cluster: coordlib.Cluster, sto
     orders, billing = stores
     stock = cluster.map("stock")
     shards = len(cluster._node.shards)
-    before = all_entries(cluster)
+    before = sum(settled_entries(cluster, shard) for shard in cluster._node.shards)
     with cluster.transaction():
         stock["a"] = 1
     with cluster.transaction() as tx:
