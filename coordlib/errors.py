@@ -103,7 +103,7 @@ _ErrorCode = Literal[
     "condition", "config", "definite", "error", "event-damaged", "expired-key", "fatal", "flavour", "forked",
     "heuristic", "id-lease-expired", "id-overflow", "indeterminate", "invariant", "key-exists", "key-missing",
     "leadership-lost", "local-protocol", "lock-cancelled", "lock-lost", "lock-timeout", "malformed",
-    "malformed-authenticated", "member-removed", "no-quorum", "not-holder", "not-leader", "not-simulated",
+    "malformed-authenticated", "member-removed", "no-quorum", "not-holder", "not-leader",
     "not-started", "not-two-phase", "overloaded", "permission-denied", "protocol", "quota", "remote-protocol",
     "replayed", "server-missing", "service-error", "service-error-in-transaction", "service-error-outside-transaction",
     "service-unreachable", "session-expired", "stale-grant", "stale-request", "start", "storage-corrupt",

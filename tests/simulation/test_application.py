@@ -533,7 +533,6 @@ def test_code_that_would_leave_the_simulation_is_refused() -> None:
             lambda: socket.create_connection(("127.0.0.1", 9)),
             lambda: subprocess.run(["true"], check=True),
             os.fork,
-            lambda: coordlib.local().start(),
         ):
             with pytest.raises(NotSimulated) as caught:
                 attempt()
@@ -547,12 +546,7 @@ def test_code_that_would_leave_the_simulation_is_refused() -> None:
             await asyncio.create_subprocess_exec("true")
 
     refused = run_one(main)
-    assert [text.split(" in a simulated")[0] for text in refused] == [
-        "a socket",
-        "a child process",
-        "fork()",
-        "a real node",
-    ]
+    assert [text.split(" in a simulated")[0] for text in refused] == ["a socket", "a child process", "fork()"]
     run_one(async_main)
 
 

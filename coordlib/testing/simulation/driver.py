@@ -22,9 +22,13 @@ from coordlib.testing.simulation.threads import ThreadScheduler
 from coordlib.testing.simulation.world import Process
 from coordlib.wire.keys import Claims
 
-__all__ = ["SimulatedDriver"]
+__all__ = ["SimulatedDriver", "SimulatedNode"]
 
 POLL_SECONDS: Final = 0.005  # the simulated time between checks while a node is starting or stopping
+
+
+class SimulatedNode(ClusterNode):
+    """The node of a simulated cluster object. Only its class distinguishes it from a real one."""
 
 
 class SimulatedDriver:
@@ -185,7 +189,7 @@ class SimulatedDriver:
 
     def make_node(self, **more: Any) -> ClusterNode:
         """Return the node for a cluster object that uses this driver. `more` is passed on to `ClusterNode`."""
-        return ClusterNode(
+        return SimulatedNode(
             lambda _: self,
             self._process.timing,
             clock=self.clock,

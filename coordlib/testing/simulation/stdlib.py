@@ -24,7 +24,6 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple, NoReturn, cast
 
 from coordlib.errors import UsageError
-from coordlib.node.loop import BaseDriver
 from coordlib.system import fork
 from coordlib.testing.simulation.lock import SimulatedLock
 from coordlib.testing.simulation.loop import SimulatedEventLoop
@@ -241,7 +240,6 @@ def simulated_event_loop() -> asyncio.AbstractEventLoop:
 
 _real_socket_init = socket.socket.__init__
 _real_popen_init = subprocess.Popen.__init__
-_real_driver_begin = BaseDriver.begin
 _real_fork: Callable[[], int] = cast(Any, getattr(os, "fork", None))  # None on Windows
 
 
@@ -258,17 +256,6 @@ def _refused_popen(self: Any, *arguments: Any, **more: Any) -> None:
     if _calling_host() is not None:
         _refuse("a child process in a simulated application", "Call its code directly, or replace it.")
     _real_popen_init(self, *arguments, **more)
-
-
-def _refused_driver(self: BaseDriver[Any]) -> None:
-    """Replace the method that starts a real member or client, which would use real sockets and threads."""
-    if _calling_host() is not None:
-        _refuse(
-            "a real node in a simulated application",
-            "Use the cluster that the application received. For another process, "
-            "start another application with sim.start().",
-        )
-    _real_driver_begin(self)
 
 
 def _refused_fork() -> int:
@@ -329,7 +316,6 @@ METHODS: Final[list[tuple[Any, str, Callable[..., Any]]]] = [
     (socket.socket, "__init__", _refused_socket),
     (subprocess.Popen, "__init__", _refused_popen),
     (fork.PerProcess, "get", simulated_per_process_get),
-    (BaseDriver, "begin", _refused_driver),
 ]
 # Modules that keep the originals: the interpreter's own, and those that implement the replacements with them.
 UNTOUCHED: Final = frozenset(

@@ -22,7 +22,6 @@ from contextlib import contextmanager
 from hashlib import blake2b
 from typing import Any, Final, Protocol
 
-from coordlib.errors import UsageError
 from coordlib.testing.simulation.world import World
 
 __all__ = ["SimulatedThread", "SimulationOver", "Stalled", "ThreadHost", "ThreadQueue", "ThreadScheduler"]
@@ -42,10 +41,16 @@ VERY_LATE_CHANCE: Final = 0.005
 VERY_LATE_MS_MAX: Final = 50
 
 
-class NotSimulated(UsageError, NotImplementedError):
-    """Raised when a simulated application attempts something that cannot be simulated, such as opening a socket."""
+class NotSimulated(NotImplementedError):
+    """
+    Raised when a simulated application attempts something that cannot be simulated, such as opening a socket.
 
-    code = "not-simulated"
+    `restart_on` never applies to it. If the attempt was to use a real cluster, the simulation fails even if the
+    application catches this error.
+
+    .. versionchanged:: 0.6
+        It is no longer a `CoordError`, which applications catch in order to carry on after a fault.
+    """
 
 
 class SimulationOver(BaseException):
@@ -230,12 +235,22 @@ class ThreadScheduler:
         except (SimulationOver, SystemExit):
             pass
         except BaseException as error:
-            if not self.is_over:
-                self.failure = thread.host.thread_failed(error)
+            self.report_error(thread.host, error)
         thread.is_finished = True
         for joiner in list(thread.joiners):
             self.wake(joiner)
         thread.yield_lock.release()
+
+    def report_error(self, host: ThreadHost, error: BaseException) -> None:
+        """Treat `error` as an uncaught exception in the process `host`, unless the simulation has already failed."""
+        if not self.is_over and self.failure is None:
+            self.failure = host.thread_failed(error)
+
+    def raise_failure(self) -> None:
+        """Raise the failure that `report_error` has recorded, if there is one. Call this on the main thread."""
+        if self.failure is not None:
+            failure, self.failure = self.failure, None
+            raise failure
 
     def join(self, thread: SimulatedThread, timeout_seconds: float | None) -> None:
         if not thread.is_finished:
@@ -340,9 +355,7 @@ class ThreadScheduler:
         self._hand_over(thread, self.stall_seconds)
         if thread.is_finished:
             del self.threads[thread]
-        if self.failure is not None:
-            failure, self.failure = self.failure, None
-            raise failure
+        self.raise_failure()
 
     def _hand_over(self, thread: SimulatedThread, timeout_seconds: float) -> None:
         """Let `thread` run until it waits or finishes. Raise `Stalled` if that takes too long in real time."""
