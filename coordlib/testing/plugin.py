@@ -203,17 +203,16 @@ def _clean_slate_of(request: pytest.FixtureRequest) -> CleanSlate:
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """If a test with a simulation has failed, save its exception for `coordlib_sim`, and report the seed."""
+    """If a test with a simulation has failed, save its exception for `coordlib_sim`, and describe the run."""
     report = yield
     simulation = item.stash.get(_SIMULATION, None)
     if simulation is not None and call.excinfo is not None and report.failed:
+        from coordlib.testing import SimulationFailed
+
         if call.when == "call":
             item.stash[_FAILURE] = call.excinfo.value
+        has_timeline = call.excinfo.errisinstance(SimulationFailed)
         report.sections.append(
-            (
-                "coordlib",
-                f"simulated with seed {simulation.seed}, at {simulation.now:.3f} s. Repeat it: "
-                f"{simulation.repeat_with}",
-            )
+            ("coordlib", simulation._describe_seed() if has_timeline else simulation._describe_run())
         )
     return report

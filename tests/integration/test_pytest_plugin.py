@@ -209,6 +209,7 @@ def test_a_failed_assertion_prints_the_seed_and_leaves_nothing_behind(pytester: 
         def test_fails(coordlib_sim):
             coordlib_sim.start("n1", lambda cluster: time.sleep(1000))
             coordlib_sim.run(20)
+            coordlib_sim.crash("n2")
             assert coordlib_sim.seed == -1
 
         def test_runs_after_the_failure(coordlib_sim):
@@ -221,7 +222,10 @@ def test_a_failed_assertion_prints_the_seed_and_leaves_nothing_behind(pytester: 
     result = run(pytester)
     result.assert_outcomes(passed=2, failed=1)
     result.stdout.fnmatch_lines(
-        ["simulated with seed *, at 20.000 s. Repeat it: pytest '*::test_fails' --coordlib-seed=*"]
+        [
+            "simulated with seed *, at 20.000 s. Repeat it: pytest '*::test_fails' --coordlib-seed=*",
+            "*20.000 s  n2: crashed by the test",
+        ]
     )
 
 

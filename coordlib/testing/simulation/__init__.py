@@ -8,5 +8,6 @@ Deterministic simulation of whole clusters, running the production code on a sim
   `network` provides their time and connections.
 * `transport` carries the frames of a process over the network's connections, which `wires` defines.
 * `surroundings` describes how the network, disks and clocks normally behave, and `faults` injects failures.
+* `history` records the faults and their consequences, for the report of a failure.
 * `choices` derives the random numbers from one seed, so that a run can be repeated exactly.
 """

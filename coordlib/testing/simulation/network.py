@@ -25,6 +25,7 @@ from coordlib.machine.limits import Limits
 from coordlib.raft.messages import Entry
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.choices import Choices, RandomStream
+from coordlib.testing.simulation.history import RunHistory
 from coordlib.testing.simulation.surroundings import ClockProfile, DiskProfile, NetworkProfile, quantiles
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.wires import TO_DIALER, TO_LISTENER, Link, NetworkHost, Wire, WireEnd
@@ -135,6 +136,7 @@ class Network:
 
         # What has happened so far, and which errors are expected.
         self.counts: Counter[str] = Counter()
+        self.history = RunHistory(lambda: self.now)
         self.trace = 0
         self.fatal: list[tuple[str, CoordError]] = []
         self.stopped: list[ExpectedStop] = []
@@ -360,12 +362,16 @@ class Network:
             if link.wire is not None
         ]
 
-    def reset_some_link(self, chance: RandomStream | None = None) -> None:
-        """Reset one randomly chosen connection, as a router restart might."""
+    def reset_some_link(self, chance: RandomStream | None = None) -> list[str]:
+        """Reset one random connection, as a router restart might. Return the names of its ends, or [] without one."""
         links = [link for link in self.links() if link.dialer.process.is_up]
-        if links:
-            link = (chance or self.choices.stream("faults")).choice(links)
-            link.dialer.reset(link)
+        if not links:
+            return []
+        link = (chance or self.choices.stream("faults")).choice(links)
+        assert link.wire is not None
+        ends = list(link.wire.pairs[TO_LISTENER])
+        link.dialer.reset(link)
+        return ends
 
     def reset_links_of(self, name: str) -> int:
         """Reset all connections of the process `name`, and return how many there were."""

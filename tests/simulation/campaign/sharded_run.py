@@ -324,7 +324,7 @@ class ShardedRun:
                 raise Violation("member stopped", f"{name} of shard {index}: {error!r}") from error
             self._ttls[index].check()
 
-    def _await(self, check: str, condition: Callable[[], bool], describe: Callable[[], str]) -> None:
+    def _await(self, check: str, condition: Callable[[], object], describe: Callable[[], str]) -> None:
         for _ in range(0, SETTLE_MS_MAX, CHECK_EVERY_MS):
             self._step()
             if condition():

@@ -34,16 +34,16 @@ class ClockFaults:
         self._timeline = timeline
         self._restarter = restarter
 
-    def step_wall(self, fault: Fault, chance: RandomStream) -> bool:
+    def step_wall(self, fault: Fault, chance: RandomStream) -> list[str]:
         """Move a wall clock forwards or backwards, by between a millisecond and a year."""
         process = self._restarter.some_process(chance)
         if process is None:
-            return False
+            return []
         step_ms = round(YEAR_MS**fault.strength)
         process.wall_offset += chance.choice((-1, 1)) * step_ms
         if step_ms >= WALL_STEP_MS_MIN:
             self._timeline.later(CHECK_MS, self._check_wall_clock, process, CHECKS_MAX)
-        return True
+        return [process.name]
 
     def _check_wall_clock(self, process: Process, checks_left: int) -> None:
         """Count `step_wall_told` as covered once the leader detects the jump in this process's wall clock."""
@@ -59,24 +59,24 @@ class ClockFaults:
         if checks_left:
             self._timeline.later(CHECK_MS, self._check_wall_clock, process, checks_left - 1)
 
-    def drift_wall(self, fault: Fault, chance: RandomStream) -> bool:
+    def drift_wall(self, fault: Fault, chance: RandomStream) -> list[str]:
         """Make a wall clock run fast or slow by 0.1, 1 or 10 percent, for the duration of the fault."""
         process = self._restarter.some_process(chance)
         if process is None:
-            return False
+            return []
         process.set_wall_rate(chance.choice((900, 990, 999, 1001, 1010, 1100)))
         self._timeline.later(fault.duration_ms, process.set_wall_rate, 1000)
-        return True
+        return [process.name]
 
-    def drift(self, fault: Fault, chance: RandomStream) -> bool:
+    def drift(self, fault: Fault, chance: RandomStream) -> list[str]:
         """Give a monotonic clock a new rate, within the error that the world's `ClockProfile` allows."""
         process = self._restarter.some_process(chance)
         error = self._world.clock.rate_error_permille_max
         if process is None or not error:
-            return False
+            return []
         process.set_rate(1000 + chance.choice((-error, error, chance.randint(-error, error))))
         self._timeline.later(CHECK_MS, self._check_drift, process, self._world.now, process.clock(), CHECKS_MAX)
-        return True
+        return [process.name]
 
     def _check_drift(self, process: Process, since_ms: int, since_clock_ms: int, checks_left: int) -> None:
         """

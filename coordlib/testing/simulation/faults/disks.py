@@ -41,8 +41,8 @@ class DiskFaults:
     """
     The faults of disks.
 
-    Each public method applies the kind of fault with its name, and returns True if the fault has taken effect. A fault
-    that takes effect only later returns False, and is counted at that time. It hits the member `target` if one is
+    Each public method applies the kind of fault with its name, and returns the members that it has hit. A fault
+    that takes effect only later returns [], and is counted at that time. It hits the member `target` if one is
     given, and otherwise a random one. `fault.strength`, a number from 0 to 1, selects its severity or its variant.
     """
 
@@ -59,7 +59,7 @@ class DiskFaults:
 
     def _fail_operation(
         self, fault: Fault, chance: RandomStream, operation: str, target: MemberProcess | None = None
-    ) -> bool:
+    ) -> list[str]:
         """Make one of a member's next few calls of the file system `operation`, such as "pwrite", fail."""
         member = target or self._restarter.some_member(chance)
         if member is not None and member.name not in self._restarter.damaged_disks:
@@ -67,15 +67,15 @@ class DiskFaults:
             is_out_of_space = operation == "pwrite" and fault.strength < 0.3
             code = errno.ENOSPC if is_out_of_space else errno.EIO
             member.fs.fail(operation, error=code, skip=chance.randint(0, 20))
-        return False  # counted when it stops the member
+        return []  # counted when it stops the member
 
-    def fsync_fails(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
+    def fsync_fails(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> list[str]:
         return self._fail_operation(fault, chance, "datasync", target)
 
-    def write_fails(self, fault: Fault, chance: RandomStream) -> bool:
+    def write_fails(self, fault: Fault, chance: RandomStream) -> list[str]:
         return self._fail_operation(fault, chance, "pwrite")
 
-    def read_fails(self, fault: Fault, chance: RandomStream) -> bool:
+    def read_fails(self, fault: Fault, chance: RandomStream) -> list[str]:
         """Stop a member, and make one of the first reads of its next start fail."""
         skip = chance.randint(0, 4)
 
@@ -85,36 +85,36 @@ class DiskFaults:
         member = self._restarter.kill_and_prepare(fault, chance, prepare)
         if member is not None:
             self._expect_failure(fault, member)
-        return False  # counted when the restart fails
+        return []  # counted when the restart fails
 
-    def disk_full(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
+    def disk_full(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> list[str]:
         member = target or self._restarter.some_member(chance)
         if member is None or member.name in self._restarter.damaged_disks:
-            return False
+            return []
         disk = member.fs
         disk.capacity = disk.used() + chance.choice((0, 0, 0, 500, 5000))  # usually, not a single byte is left
         self._expect_failure(fault, member, StartError)
         self._timeline.later(fault.duration_ms, self._free_space, disk)
-        return False  # counted when it stops the member
+        return []  # counted when it stops the member
 
     @staticmethod
     def _free_space(disk: SimulatedFileSystem) -> None:
         disk.capacity = None
 
-    def slow_disk(self, fault: Fault, chance: RandomStream) -> bool:
+    def slow_disk(self, fault: Fault, chance: RandomStream) -> list[str]:
         member = self._restarter.some_member(chance)
         if member is None:
-            return False
+            return []
         member.write_slow_ms = round(1000**fault.strength)  # from 1 to 1000 ms
         self._timeline.later(fault.duration_ms, member.end_slowness)
-        return True
+        return [member.name]
 
-    def slow_all_disks(self, fault: Fault, chance: RandomStream) -> bool:
+    def slow_all_disks(self, fault: Fault, chance: RandomStream) -> list[str]:
         members = self._world.up_members
         for member in members:
             member.write_slow_ms = round(200 + 800 * fault.strength)
             self._timeline.later(fault.duration_ms, member.end_slowness)
-        return bool(members)
+        return [member.name for member in members]
 
     def _damage(self, fault: Fault, chance: RandomStream, disk: SimulatedFileSystem, paths: Sequence[str]) -> None:
         """Damage one of the files in `paths`, at a random place and in a random way."""
@@ -137,12 +137,12 @@ class DiskFaults:
             del content[place:]
         disk.damage(path, bytes(content))
 
-    def bit_rot(self, fault: Fault, chance: RandomStream) -> bool:
+    def bit_rot(self, fault: Fault, chance: RandomStream) -> list[str]:
         """Kill a member and damage one of the files that it reads when it starts again."""
         member = self._restarter.some_member(chance)
         if member is not None:
             self._try_bit_rot(fault, chance, member, POLL_ATTEMPTS)
-        return False  # counted when the damage is done
+        return []  # counted when the damage is done
 
     def _try_bit_rot(self, fault: Fault, chance: RandomStream, member: MemberProcess, attempts_left: int) -> None:
         """
@@ -157,7 +157,7 @@ class DiskFaults:
             if attempts_left:
                 self._timeline.later(POLL_INTERVAL_MS, self._try_bit_rot, fault, chance, member, attempts_left - 1)
             return
-        self._timeline.applied[fault.kind] += 1
+        self._timeline.record(fault.kind, [member.name])
         name = member.name
         disk = member.fs
         self._restarter.downtime_ms[name] = fault.duration_ms
@@ -167,11 +167,11 @@ class DiskFaults:
         paths = [path for path in disk.paths() if not path.endswith(("/lock", ".events")) and disk.content(path)]
         self._damage(fault, chance, disk, paths)
 
-    def latent_rot(self, fault: Fault, chance: RandomStream) -> bool:
+    def latent_rot(self, fault: Fault, chance: RandomStream) -> list[str]:
         """Damage a finished file of a running member, which notices only when it next reads that file."""
         member = self._restarter.some_member(chance)
         if member is None or not self._may_damage(member.name):
-            return False
+            return []
         disk = member.fs
         segments = [path for path in disk.paths() if path.endswith(".log")]
         snapshots = [path for path in disk.paths() if path.endswith(".snap") and disk.content(path)]
@@ -179,7 +179,7 @@ class DiskFaults:
         # The last log segment is still empty, and the one before it is being written, as is the last event file.
         paths = snapshots + segments[:-2] + events[:-1]
         if not paths:
-            return False
+            return []
         self._restarter.damaged_disks[member.name] = fault.kind
         self._restarter.downtime_ms[member.name] = fault.duration_ms
         self._world.expect(member.name, StorageCorrupt)
@@ -187,23 +187,23 @@ class DiskFaults:
         # The member might replace or remove the file without ever reading it. Half of the time, force a restart.
         if fault.strength < 0.5:
             self._timeline.later(fault.duration_ms, self._kill_rotten, member)
-        return True
+        return [member.name]
 
     def _kill_rotten(self, member: MemberProcess) -> None:
         if member.is_up and member.name in self._restarter.damaged_disks:
             member.kill()
 
-    def wipe(self, fault: Fault, chance: RandomStream) -> bool:
+    def wipe(self, fault: Fault, chance: RandomStream) -> list[str]:
         """Restart a member with an empty disk, which the cluster must reject. Its own disk is returned later."""
         world = self._world
         member = self._restarter.some_member(chance)
         if member is None or not self._may_damage(member.name):
-            return False
+            return []
         name = member.name
         others = [other for other in world.up_members if other.name != name]
         is_disk_id_recorded = all(other.kernel.membership.disks.get(name) for other in others)
         if not is_disk_id_recorded:
-            return False  # the cluster formed without this member, and would accept any disk as its first
+            return []  # the cluster formed without this member, and would accept any disk as its first
         self._take_disk(member, SimulatedFileSystem())
         world.expect(name, StartError)
         # With `is_impostor`, the simulation checks that the process has no effect on the cluster.
@@ -211,7 +211,7 @@ class DiskFaults:
         if process is not None:
             self._restarter.on_restart(process)
         self._timeline.later(fault.duration_ms, self._return_disks, [name])
-        return True
+        return [member.name]
 
     def _take_disk(self, member: MemberProcess, substitute: SimulatedFileSystem) -> None:
         """Stop a member and give it the disk `substitute`. Its own disk is kept in `own_disks` until it is returned."""
@@ -229,13 +229,13 @@ class DiskFaults:
             self._restarter.expect_failure_if_disk_full(name)
             self._restarter.restart(name)
 
-    def swap(self, fault: Fault, chance: RandomStream) -> bool:
+    def swap(self, fault: Fault, chance: RandomStream) -> list[str]:
         """Exchange the disks of two members, both of which must then refuse to start. The disks are returned later."""
         world = self._world
         unsuitable = {*self._restarter.own_disks, *self._restarter.damaged_disks}
         members = [member for member in world.up_members if member.name not in unsuitable and not member.is_paused]
         if len(members) < 2:
-            return False
+            return []
         one, other = chance.sample(members, 2)
         self._take_disk(one, other.fs)
         self._take_disk(other, one.fs)
@@ -244,16 +244,16 @@ class DiskFaults:
             process = world.try_start_member(member.name, is_impostor=True)
             assert process is None, "a member started with the directory of another one"
         self._timeline.later(fault.duration_ms, self._return_disks, [one.name, other.name])
-        return True
+        return [one.name, other.name]
 
-    def old_copy(self, fault: Fault, chance: RandomStream) -> bool:
+    def old_copy(self, fault: Fault, chance: RandomStream) -> list[str]:
         """Copy a member's disk now, and restart the member from that outdated copy after the fault's duration."""
         member = self._restarter.some_member(chance)
         if member is not None and member.name not in self._restarter.damaged_disks:
             copy = member.fs.clone()
             copy.capacity = None  # the copy must not inherit a `disk_full` fault
             self._timeline.later(fault.duration_ms, self._try_to_install_copy, fault, member, copy, POLL_ATTEMPTS)
-        return False  # counted when the disk is replaced
+        return []  # counted when the disk is replaced
 
     def _try_to_install_copy(
         self, fault: Fault, member: MemberProcess, copy: SimulatedFileSystem, attempts_left: int
@@ -268,7 +268,7 @@ class DiskFaults:
                     POLL_INTERVAL_MS, self._try_to_install_copy, fault, member, copy, attempts_left - 1
                 )
             return
-        self._timeline.applied[fault.kind] += 1
+        self._timeline.record(fault.kind, [name])
         self._restarter.downtime_ms[name] = 0
         member.kill()
         self._world.disks[name] = copy

@@ -27,6 +27,8 @@ __all__ = ["FaultInjector"]
 # How many times, and at what interval, a fault that is aimed at the leader is tried again if it has no effect.
 LEADER_ATTEMPTS: Final = 40
 LEADER_ATTEMPT_MS: Final = 100
+# The kinds whose victims may stay down for a time other than the fault's duration.
+RANDOM_DOWNTIME_KINDS: Final = ("crash_all", "kill_all", "crash_client", "kill_client")
 
 
 class FaultInjector:
@@ -74,13 +76,13 @@ class FaultInjector:
         for fault in self.faults:
             self._timeline.at(fault.at_ms, self._begin, fault)
 
-    def apply(self, fault: Fault, target: MemberProcess | None = None) -> bool:
+    def apply(self, fault: Fault, target: MemberProcess | None = None) -> list[str]:
         """
-        Apply a fault now, and return True if it took effect.
+        Apply a fault now, and return the names of the processes that it has hit, or [] if it had no effect.
 
         The work is done by the method that is named after the fault's kind. It receives the fault, a random stream
         seeded with the fault's `pick`, and the target if there is one. A fault that takes effect only later returns
-        False, and is counted in `applied` at that time.
+        [], and is counted in `applied` at that time.
 
         Args:
             target: The member to hit, for the kinds that can be aimed at one (`kinds.MINORITY_KINDS`). By default, a
@@ -91,24 +93,24 @@ class FaultInjector:
         if fault.kind.endswith("_leader"):
             target = self.world.leader
             if target is None or target.is_paused:
-                return False
+                return []
         if target is None:
             return inject(fault, chance)
         return inject(fault, chance, target)
 
-    def _method_for(self, kind: str) -> Callable[..., bool]:
+    def _method_for(self, kind: str) -> Callable[..., list[str]]:
         """Return the method named after `kind`. A kind such as "kill_leader" may share the method of "kill"."""
         for name in (kind, kind.removesuffix("_leader")):
             for implementation in self._implementations:
-                method: Callable[..., bool] | None = getattr(implementation, name, None)
+                method: Callable[..., list[str]] | None = getattr(implementation, name, None)
                 if method is not None:
                     return method
         raise ValueError(f"unknown kind of fault: {kind!r}")
 
     def _begin(self, fault: Fault, retries_left: int = LEADER_ATTEMPTS) -> None:
         """Apply a scheduled fault, and count it if it took effect."""
-        if self.apply(fault):
-            self.applied[fault.kind] += 1
+        if victims := self.apply(fault):
+            self._timeline.record(fault.kind, victims, 0 if fault.kind in RANDOM_DOWNTIME_KINDS else fault.duration_ms)
         elif fault.kind in LEADER_KINDS and retries_left:
             # The fault is aimed at the leader, and there may be none because an earlier fault has caused an election.
             self._timeline.later(LEADER_ATTEMPT_MS, self._begin, fault, retries_left - 1)

@@ -76,7 +76,7 @@ class NetworkFaults:
     """
     The faults of the network.
 
-    Each public method applies the kind of fault with its name, and returns True if the fault has taken effect. See
+    Each public method applies the kind of fault with its name, and returns the processes that it has hit. See
     `FaultInjector.apply` for the arguments. `isolate`, `mute`, `deafen` and `hold` implement the kinds whose names have
     the suffix "_leader", for which the injector passes the leader as `target`.
     """
@@ -93,29 +93,34 @@ class NetworkFaults:
             return one, other
         return target.name, other
 
-    def _cut(self, fault: Fault, pairs: Sequence[Pair]) -> bool:
-        """Cut `pairs` for the duration of the fault. Do nothing and return False if no pair has both ends up."""
+    def _cut(self, fault: Fault, pairs: Sequence[Pair], victims: list[str] | None = None) -> list[str]:
+        """
+        Cut `pairs` for the duration of the fault, and return the `victims`, which default to the ends of all pairs.
+
+        Do nothing and return [] if no pair has both ends up.
+        """
         processes = self._world.processes
         if not any(processes[one].is_up and processes[other].is_up for one, other in pairs):
-            return False
+            return []
         self._world.cut_all(pairs)
         self._timeline.later(fault.duration_ms, self._world.uncut_all, pairs)
-        return True
+        return victims or sorted({name for pair in pairs for name in pair})
 
-    def isolate(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> bool:
-        return self._cut(fault, self._world.pairs_around(target.name))
+    def isolate(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> list[str]:
+        return self._cut(fault, self._world.pairs_around(target.name), [target.name])
 
-    def isolate_member(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
+    def isolate_member(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> list[str]:
         member = target or self._restarter.some_member(chance)
-        return member is not None and self.isolate(fault, chance, member)
+        return [] if member is None else self.isolate(fault, chance, member)
 
-    def mute(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> bool:
-        return self._cut(fault, [(target.name, name) for name in self._world.members if name != target.name])
+    def mute(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> list[str]:
+        outgoing = [(target.name, name) for name in self._world.members if name != target.name]
+        return self._cut(fault, outgoing, [target.name])
 
-    def mute_leaders(self, fault: Fault, chance: RandomStream) -> bool:
+    def mute_leaders(self, fault: Fault, chance: RandomStream) -> list[str]:
         """Block the outgoing messages of each new leader in turn, so that the members' logs diverge (Raft figure 7)."""
         self._mute_next_leader(fault, self._world.now + fault.duration_ms, previous=None)
-        return False  # it takes effect only when `_mute_next_leader` mutes a second leader, and is counted there
+        return []  # it takes effect only when `_mute_next_leader` mutes a second leader, and is counted there
 
     def _mute_next_leader(self, fault: Fault, until_ms: int, previous: _MutedLeader | None) -> None:
         """If there is a new leader, mute it and unmute the `previous` one. Repeat this until `until_ms`."""
@@ -135,46 +140,47 @@ class NetworkFaults:
                 # sent while it was muted would be delivered instead of lost.
                 self._timeline.at(previous.since_ms + KEEPALIVE_MS + 1, world.uncut_all, previous.pairs)
                 if previous.is_first:  # this is the second leader, so the fault has now taken effect
-                    self._timeline.applied[fault.kind] += 1
+                    self._timeline.record(fault.kind, [leader.name])
             previous = _MutedLeader(world.now, leader.raft.term, pairs, is_first=previous is None)
         # Check every millisecond, because a new leader starts to send its entries to the other members immediately.
         self._timeline.later(1, self._mute_next_leader, fault, until_ms, previous)
 
-    def deafen(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> bool:
-        return self._cut(fault, [(name, target.name) for name in self._world.members if name != target.name])
+    def deafen(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> list[str]:
+        incoming = [(name, target.name) for name in self._world.members if name != target.name]
+        return self._cut(fault, incoming, [target.name])
 
-    def cut_pair(self, fault: Fault, chance: RandomStream) -> bool:
+    def cut_pair(self, fault: Fault, chance: RandomStream) -> list[str]:
         one, other = self._some_pair(chance)
         return self._cut(fault, [(one, other), (other, one)])
 
-    def cut_link(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
+    def cut_link(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> list[str]:
         """Cut two members off from each other. Unlike `cut_pair`, this spares the applications on their hosts."""
         one, other = self._some_pair(chance, target)
         pairs = [(one, other), (other, one)]
         self._world.cut_all(pairs, spares_applications=True)
         self._timeline.later(fault.duration_ms, lambda: self._world.uncut_all(pairs, spares_applications=True))
-        return self._world.processes[one].is_up and self._world.processes[other].is_up
+        return [one, other] if self._world.processes[one].is_up and self._world.processes[other].is_up else []
 
-    def silent_link(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
+    def silent_link(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> list[str]:
         one, other = self._some_pair(chance, target)
         pairs = [(one, other), (other, one)]
         self._world.hold_all(pairs)
         self._timeline.later(fault.duration_ms, self._world.release_all, pairs)
-        return True
+        return [one, other]
 
-    def cut_one_way(self, fault: Fault, chance: RandomStream) -> bool:
+    def cut_one_way(self, fault: Fault, chance: RandomStream) -> list[str]:
         return self._cut(fault, [self._some_pair(chance)])
 
-    def halves(self, fault: Fault, chance: RandomStream) -> bool:
+    def halves(self, fault: Fault, chance: RandomStream) -> list[str]:
         """Split all hosts, including those that run only a client, into two sides with at least one member each."""
         names = list(self._world.members)
         side = set(chance.sample(names, chance.randint(1, len(names) - 1)))
         others = [client.host for client in self._world.up_clients if client.host not in names]
         side |= {name for name in others if chance.random() < 0.5}
         names += others
-        return self._cut(fault, [(a, b) for a, b in permutations(names, 2) if (a in side) != (b in side)])
+        return self._cut(fault, [(a, b) for a, b in permutations(names, 2) if (a in side) != (b in side)], sorted(side))
 
-    def ring(self, fault: Fault, chance: RandomStream) -> bool:
+    def ring(self, fault: Fault, chance: RandomStream) -> list[str]:
         """Arrange the members in a circle, where each reaches only enough of its neighbours to form a majority."""
         names = chance.sample(list(self._world.members), len(self._world.members))
         count = len(names)
@@ -190,31 +196,31 @@ class NetworkFaults:
             pairs = [(one, other), (other, one)]
         return self._cut(fault, pairs)
 
-    def bridge(self, fault: Fault, chance: RandomStream) -> bool:
+    def bridge(self, fault: Fault, chance: RandomStream) -> list[str]:
         names = chance.sample(list(self._world.members), len(self._world.members))
         middle = len(names) // 2  # this member is in neither group, so it stays connected to both
         left = names[:middle]
         right = names[middle + 1 :]
         return self._cut(fault, _both_ways(left, right))
 
-    def random_graph(self, fault: Fault, chance: RandomStream) -> bool:
+    def random_graph(self, fault: Fault, chance: RandomStream) -> list[str]:
         names = list(self._world.members)
         cut_chance = 0.1 + fault.strength / 2
         pairs = [(a, b) for a, b in permutations(names, 2) if chance.random() < cut_chance]
         return self._cut(fault, pairs)
 
-    def cut_client(self, fault: Fault, chance: RandomStream) -> bool:
+    def cut_client(self, fault: Fault, chance: RandomStream) -> list[str]:
         clients = self._world.up_clients
         if not clients:
-            return False
+            return []
         client = chance.choice(clients).name
         names = chance.sample(list(self._world.members), chance.randint(1, len(self._world.members)))
         outgoing = [(client, name) for name in names]
         incoming = [(name, client) for name in names]
         pairs = chance.choice((outgoing, incoming, outgoing + incoming))
-        return self._cut(fault, pairs)
+        return self._cut(fault, pairs, [client])
 
-    def flapping(self, fault: Fault, chance: RandomStream) -> bool:
+    def flapping(self, fault: Fault, chance: RandomStream) -> list[str]:
         """Cut and restore the connection between two members repeatedly, at random intervals."""
         one, other = self._some_pair(chance)
         pairs = [(one, other), (other, one)] if chance.random() < 0.5 else [(one, other)]
@@ -225,15 +231,15 @@ class NetworkFaults:
             self._timeline.later(at, self._world.cut_all, pairs)
             self._timeline.later(end, self._end_block, self._world.uncut_all, pairs, "flapping_mended", frames_min)
             at = end + chance.randint(30, 900)
-        return True
+        return [one, other]
 
-    def _hold_pairs(self, fault: Fault, pairs: list[Pair]) -> bool:
+    def _hold_pairs(self, fault: Fault, pairs: list[Pair]) -> list[str]:
         """Delay the messages of `pairs` for the duration of the fault."""
         world = self._world
         world.hold_all(pairs)
         mark = f"{fault.kind}_burst"
         self._timeline.later(fault.duration_ms, self._end_block, world.release_all, pairs, mark, BURST_FRAMES_MIN)
-        return True
+        return sorted({sender for sender, _ in pairs})
 
     def _end_block(
         self, unblock: Callable[[Sequence[Pair]], None], pairs: Sequence[Pair], mark: str, frames_min: int
@@ -253,25 +259,24 @@ class NetworkFaults:
             if wire.pairs[direction] in pairs
         )
 
-    def hold(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
+    def hold(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> list[str]:
         if target is None:
             one, other = self._some_pair(chance)
             return self._hold_pairs(fault, [(one, other)])
         outgoing = [(source, to) for source, to in self._world.pairs_around(target.name) if source == target.name]
         return self._hold_pairs(fault, outgoing)
 
-    def reset(self, fault: Fault, chance: RandomStream) -> bool:
-        has_any = bool(self._world.links())
-        self._world.reset_some_link(chance)
-        return has_any
+    def reset(self, fault: Fault, chance: RandomStream) -> list[str]:
+        return self._world.reset_some_link(chance)
 
-    def reset_all(self, fault: Fault, chance: RandomStream) -> bool:
+    def reset_all(self, fault: Fault, chance: RandomStream) -> list[str]:
         names = [name for name, process in self._world.processes.items() if process.is_up]
         if not names:
-            return False
-        return self._world.reset_links_of(chance.choice(names)) > 0
+            return []
+        name = chance.choice(names)
+        return [name] if self._world.reset_links_of(name) else []
 
-    def return_leader(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> bool:
+    def return_leader(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> list[str]:
         """
         Move the leadership from member A to B and back to A, and only then deliver replies from A's first term.
 
@@ -287,7 +292,7 @@ class NetworkFaults:
         raft = target.raft
         others = [name for name in self._world.members if name != target.name]
         if raft is None or len(others) < 2:
-            return False
+            return []
         overwrites_entries = fault.strength < 0.3 and len(others) >= 4
         # In each case, the members that are not late still form a majority.
         late_count = 1 if overwrites_entries else len(others) // 2
@@ -302,7 +307,7 @@ class NetworkFaults:
         self._world.hold_all(state.held)
         self._world.cut_all(state.cut)
         self._timeline.later(chance.randint(1, 300), self._step_returning_leader, state)
-        return True
+        return [target.name]
 
     def _step_returning_leader(self, state: _ReturningLeader) -> None:
         """Take the next step of a `return_leader` fault, and repeat until the late replies are released."""

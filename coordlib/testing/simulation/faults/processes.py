@@ -26,7 +26,7 @@ class ProcessFaults:
     """
     The faults of processes.
 
-    Each public method applies the kind of fault with its name, and returns True if the fault has taken effect. See
+    Each public method applies the kind of fault with its name, and returns the processes that it has hit. See
     `FaultInjector.apply` for the arguments.
     """
 
@@ -35,41 +35,42 @@ class ProcessFaults:
         self._timeline = timeline
         self._restarter = restarter
 
-    def crash(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
+    def crash(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> list[str]:
         member = target or self._restarter.some_member(chance, may_be_paused=True)
         if member is None:
-            return False
+            return []
         self._restarter.downtime_ms[member.name] = fault.duration_ms
         member.crash()
-        return True
+        return [member.name]
 
-    def kill(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
+    def kill(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> list[str]:
         member = target or self._restarter.some_member(chance, may_be_paused=True)
         if member is None:
-            return False
+            return []
         self._restarter.downtime_ms[member.name] = fault.duration_ms
         member.kill()
-        return True
+        return [member.name]
 
-    def crash_within(self, fault: Fault, chance: RandomStream) -> bool:
+    def crash_within(self, fault: Fault, chance: RandomStream) -> list[str]:
         """Arrange for a member to crash in the middle of its work, just before some future disk operation or send."""
         member = self._restarter.some_member(chance)
         if member is not None:
             self._restarter.downtime_ms[member.name] = fault.duration_ms
             operations_max = round(5 * 100**fault.strength)  # from 5 to 500
             member.crash_within(operations_max, chance)
-        return False  # counted when the crash occurs
+        return []  # counted when the crash occurs
 
-    def crash_at_start(self, fault: Fault, chance: RandomStream) -> bool:
+    def crash_at_start(self, fault: Fault, chance: RandomStream) -> list[str]:
         """Stop a member, and arrange for it to crash during one of the first disk operations of its next start."""
         operations = chance.randint(0, 8)
 
         def prepare(disk: SimulatedFileSystem) -> None:
             disk.crash_at = disk.modifications + operations
 
-        return self._restarter.kill_and_prepare(fault, chance, prepare) is not None
+        member = self._restarter.kill_and_prepare(fault, chance, prepare)
+        return [] if member is None else [member.name]
 
-    def _end_all(self, fault: Fault, chance: RandomStream, *, is_crash: bool) -> bool:
+    def _end_all(self, fault: Fault, chance: RandomStream, *, is_crash: bool) -> list[str]:
         members = self._world.up_members
         for member in members:
             self._restarter.downtime_ms[member.name] = chance.randint(min(50, fault.duration_ms), fault.duration_ms)
@@ -78,45 +79,45 @@ class ProcessFaults:
                 member.crash()
             else:
                 member.kill()
-        return bool(members)
+        return [member.name for member in members]
 
-    def crash_all(self, fault: Fault, chance: RandomStream) -> bool:
+    def crash_all(self, fault: Fault, chance: RandomStream) -> list[str]:
         return self._end_all(fault, chance, is_crash=True)
 
-    def kill_all(self, fault: Fault, chance: RandomStream) -> bool:
+    def kill_all(self, fault: Fault, chance: RandomStream) -> list[str]:
         return self._end_all(fault, chance, is_crash=False)
 
-    def leave(self, fault: Fault, chance: RandomStream) -> bool:
+    def leave(self, fault: Fault, chance: RandomStream) -> list[str]:
         member = self._restarter.some_member(chance)
         if member is None:
-            return False
+            return []
         # Usually the whole host shuts down. Sometimes only the member does, as when a newer version replaces it.
         leaving = [member] if chance.random() < 0.25 else self._world.on_host(member.name)
         for process in leaving:
             if process.is_up:
                 self._restarter.downtime_ms[process.name] = fault.duration_ms
                 process.leave()
-        return True
+        return [member.name]
 
-    def hand_over(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> bool:
+    def hand_over(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> list[str]:
         """Make the leader `target` transfer its leadership. This implements the kind `hand_over_leader`."""
         raft = target.raft  # None if the log is stored in etcd
         has_started = target.kernel.log.hand_over() if raft is None else raft.transfer_leadership()
         if not has_started:
-            return False
+            return []
         target.wake()
-        return True
+        return [target.name]
 
-    def restart_storm(self, fault: Fault, chance: RandomStream) -> bool:
+    def restart_storm(self, fault: Fault, chance: RandomStream) -> list[str]:
         member = self._restarter.some_member(chance)
         if member is None:
-            return False
+            return []
         at = 0
         while at < fault.duration_ms:
             downtime_ms = chance.randint(10, 100)
             self._timeline.later(at, self._kill_by_name, member.name, downtime_ms)
             at += downtime_ms + chance.randint(10, 500)
-        return True
+        return [member.name]
 
     def _kill_by_name(self, name: str, downtime_ms: int) -> None:
         process = self._world.processes[name]
@@ -124,28 +125,28 @@ class ProcessFaults:
             self._restarter.downtime_ms[name] = downtime_ms
             process.kill()
 
-    def pause(self, fault: Fault, chance: RandomStream, target: Process | None = None) -> bool:
+    def pause(self, fault: Fault, chance: RandomStream, target: Process | None = None) -> list[str]:
         if target is None:
             running = [p for p in self._world.processes.values() if p.is_up and not p.is_paused]
             if not running:
-                return False
+                return []
             target = chance.choice(running)
         target.pause()
         self._timeline.later(fault.duration_ms, target.resume)
-        return True
+        return [target.name]
 
-    def suspend(self, fault: Fault, chance: RandomStream) -> bool:
+    def suspend(self, fault: Fault, chance: RandomStream) -> list[str]:
         """Pause all processes on a member's host and cut the host off, as when a machine goes to sleep."""
         member = self._restarter.some_member(chance)
         if member is None:
-            return False
+            return []
         pairs = self._world.pairs_around(member.name)
         self._world.cut_all(pairs)
         processes = self._world.on_host(member.name)
         for process in processes:
             process.pause()
         self._timeline.later(fault.duration_ms, self._end_suspension, processes, pairs, chance.randint(-500, 500))
-        return True
+        return [member.name]
 
     def _end_suspension(self, processes: list[Process], pairs: list[Pair], wall_step_ms: int) -> None:
         self._world.uncut_all(pairs)
@@ -154,32 +155,32 @@ class ProcessFaults:
             process.wall_offset += wall_step_ms
             process.resume()
 
-    def slow(self, fault: Fault, chance: RandomStream) -> bool:
+    def slow(self, fault: Fault, chance: RandomStream) -> list[str]:
         process = self._restarter.some_process(chance)
         if process is None:
-            return False
+            return []
         process.slow_ms_max = round(100**fault.strength)  # from 1 to 100 ms for each iteration of its main loop
         self._timeline.later(fault.duration_ms, process.end_slowness)
-        return True
+        return [process.name]
 
-    def _end_client(self, fault: Fault, chance: RandomStream, *, is_silent: bool) -> bool:
+    def _end_client(self, fault: Fault, chance: RandomStream, *, is_silent: bool) -> list[str]:
         """Stop a random client. If `is_silent`, its peers notice only when their connections time out."""
         clients = self._world.up_clients
         if not clients:
-            return False
+            return []
         client = chance.choice(clients)
         self._restarter.downtime_ms[client.name] = fault.duration_ms
         client.end(is_silent=is_silent)
-        return True
+        return [client.name]
 
-    def crash_client(self, fault: Fault, chance: RandomStream) -> bool:
+    def crash_client(self, fault: Fault, chance: RandomStream) -> list[str]:
         return self._end_client(fault, chance, is_silent=True)
 
-    def kill_client(self, fault: Fault, chance: RandomStream) -> bool:
+    def kill_client(self, fault: Fault, chance: RandomStream) -> list[str]:
         return self._end_client(fault, chance, is_silent=False)
 
-    def pause_client(self, fault: Fault, chance: RandomStream) -> bool:
+    def pause_client(self, fault: Fault, chance: RandomStream) -> list[str]:
         clients = [client for client in self._world.up_clients if not client.is_paused]
         if not clients:
-            return False
+            return []
         return self.pause(fault, chance, chance.choice(clients))

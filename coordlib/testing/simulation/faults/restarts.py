@@ -99,12 +99,12 @@ class Restarter:
             self.downtime_ms.update((other.name, downtime_ms) for other in world.on_host(name) if other.is_up)
         kind = self.pending_faults.pop(name, "")
         if process.fatal is not None and kind:  # it stopped with an error, so the pending fault has taken effect
-            self._timeline.applied[kind] += 1
+            self._timeline.record(kind, [name])
         if isinstance(process.fatal, StorageFailed):
             self._timeline.hit("storage_failed")
         self._count_found_damage(name, process.fatal)
         if process.has_crashed_mid_turn:  # a `crash_within` fault has taken effect
-            self._timeline.applied["crash_within"] += 1
+            self._timeline.record("crash_within", [name])
             self._timeline.hit("crash_within_round")
         if not world.up_members:
             self._timeline.hit("all_members_down")
@@ -167,7 +167,7 @@ class Restarter:
         """Count the fault that has made a member's start fail, repair the disk, and schedule another start."""
         kind = self.pending_faults.pop(name, "")
         if kind:
-            self._timeline.applied[kind] += 1
+            self._timeline.record(kind, [name])
         self._count_found_damage(name, self._error_of_failed_start(name))
         self._repair_damage(name)
         self._timeline.later(self._draw_downtime_ms(), self.restart, name)

@@ -44,6 +44,12 @@ class FaultTimeline:
         if epoch == self._epoch:
             action(*arguments)
 
+    def record(self, kind: str, victims: list[str], duration_ms: int = 0) -> None:
+        """Count a fault that has just taken effect on the processes `victims`, and add it to the world's history."""
+        self.applied[kind] += 1
+        duration = f", for {duration_ms / 1000:g} s" if duration_ms else ""
+        self._world.history.record(victims, f"fault {kind}{duration}")
+
     def hit(self, mark: str) -> None:
         """
         Count that the run has reached the situation named `mark`, such as "all_members_down".
