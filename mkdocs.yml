@@ -127,6 +127,7 @@ nav:
       - Caveats: reference/caveats.md
       - reference/patches.md
       - reference/stability.md
+      - reference/tested.md
       - reference/changelog.md
       - Python API: []
   - Internals:

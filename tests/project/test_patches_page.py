@@ -15,7 +15,7 @@ def updated_page() -> str:
     declared = declarations()
     tables = ""
     for library in sorted({each.library for each in declared}, key=lambda each: each.name.lower()):
-        tables += f"\n### {library.name}\n\nTested with {library.tested_versions}.\n\n"
+        tables += f"\n### {library.name}\n\nWritten for {library.tested_versions}.\n\n"
         tables += "| Target | Reason | Applied at | Essential |\n|---|---|---|---|\n"
         for each in declared:
             if each.library == library:

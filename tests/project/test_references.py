@@ -101,5 +101,12 @@ def test_the_quick_suite_has_every_test_that_the_readme_cites() -> None:
         assert not re.search(r"^pytestmark = .*mark\.slow", source, re.MULTILINE), module
 
 
+def test_the_table_of_what_has_been_run_shows_the_pinned_versions() -> None:
+    pins = re.findall(r"^([\w-]+)==(\d+\.\d+)", (ROOT / "constraints.txt").read_text("utf-8"), re.M)
+    listed = re.findall(r"^\| `(.+?)` \| (.+?) \|", PAGES["docs/reference/tested.md"].lower(), re.M)
+    assert listed
+    assert set(listed) <= set(pins)
+
+
 def test_the_deployment_guide_shows_the_compose_file_of_the_example() -> None:
     assert (ROOT / "examples/docker/compose.yaml").read_text("utf-8") in PAGES["docs/operate/deployment.md"]
