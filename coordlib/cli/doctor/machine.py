@@ -30,5 +30,5 @@ def check_cores(shard_count: int) -> list[Finding]:
     cores = os.cpu_count() or 1
     if shard_count <= cores:
         return []
-    text = f"shards: {shard_count} processes share {cores} cores. Shards need a core each to add speed"
+    text = f"shards: {shard_count} processes share {cores} cores. Give each shard a core, or expect slower calls"
     return [Finding(WARN, text)]
