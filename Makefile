@@ -78,7 +78,7 @@ coverage: $(DEV) $(VENV)/.group-test-servers ## Measure the branch coverage of a
 	$(PY) -m coverage html
 
 ## Simulation and planted bugs
-.PHONY: simulate simulate-http mutants conditions
+.PHONY: simulate simulate-http simulate-mistakes mutants conditions
 
 # SEEDS is a number of seeds, or, for simulate, a range such as 100-200.
 # TWICE is the number of seeds that run a second time, to check that they are deterministic.
@@ -89,6 +89,9 @@ simulate: $(VENV)/.installed-library ## Simulate clusters under random faults
 
 simulate-http: $(DEV) ## Simulate web services that share transactions
 	$(PY) -m tests.simulation.web_services --seeds $(SEEDS)
+
+simulate-mistakes: $(VENV)/.installed-library ## Check that the testing guide's settings find six classic mistakes
+	$(PY) -m tests.simulation.mistakes
 
 mutants: $(DEV) ## Check that the tests detect each planted bug
 	$(PY) -m tests.mutants $(ARGS)
