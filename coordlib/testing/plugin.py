@@ -5,8 +5,8 @@ pytest loads this module in every project that has coordlib installed. It must t
 until a test uses a fixture or an option, and prefix every name that it adds. It offers three kinds of cluster:
 
 * With `--coordlib-local`, the application's own cluster objects use a temporary cluster for the whole session. This
-  registers two further plugins: `isolation` releases the locks that a test leaves held, and `clean_slate` removes data
-  for the fixtures `coordlib_clean_slate` and `coordlib_empty_maps`.
+  registers three further plugins: `isolation` releases the locks that a test leaves held, `reopening` reopens the
+  cluster objects that it closes, and `clean_slate` removes data for `coordlib_clean_slate` and `coordlib_empty_maps`.
 * The fixture `coordlib_cluster` is a new in-process cluster for one test.
 * The fixture `coordlib_sim` is a simulated cluster. The test runs once for each seed that its marker asks for.
 """
@@ -97,11 +97,13 @@ def pytest_configure(config: pytest.Config) -> None:
     if _DIRECTORY in config.stash:
         from coordlib.testing.clean_slate import CleanSlate
         from coordlib.testing.isolation import LeftoverReleaser, PluginClient
+        from coordlib.testing.reopening import Reopener
 
         client = PluginClient(config.stash[_DIRECTORY])
         config.add_cleanup(client.close)
         config.pluginmanager.register(client, "coordlib-client")
         config.pluginmanager.register(LeftoverReleaser(client, config.getini("coordlib_keep")), "coordlib-isolation")
+        config.pluginmanager.register(Reopener(), "coordlib-reopening")
         config.pluginmanager.register(CleanSlate(client), _CLEAN_SLATE_PLUGIN)
 
 
@@ -180,6 +182,8 @@ def coordlib_cluster() -> Iterator[coordlib.Cluster]:
 def coordlib_clean_slate(request: pytest.FixtureRequest) -> None:
     """
     Remove all data from the cluster of `--coordlib-local` before the test, and from this process's copies.
+
+    Streams continue their numbering, and the ids of appends are remembered. If that matters, use `coordlib_cluster`.
 
     .. versionadded:: 0.5
     """
