@@ -25,7 +25,7 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final, Literal, NamedTuple
 
 from coordlib.errors import UsageError
@@ -82,6 +82,7 @@ class StoredNames:
         self._accepted: set[NameUse] = set()
         self._by_name: dict[tuple[str, str], list[NameUse]] = {}  # keyed by `what` and `name`
         self._reported: set[tuple[str, frozenset[str]]] = set()  # a name, and two classes that share it
+        self._test_modules: Collection[str] = ()  # see `reset`
         self._lock = fork.PerProcess(threading.RLock)
 
     def add(self, uses: Iterable[NameUse]) -> None:
@@ -99,13 +100,17 @@ class StoredNames:
         with self._lock.get():
             return frozenset(self._accepted)
 
-    def reset(self, kept: Iterable[NameUse]) -> None:
-        """Forget all uses except `kept`, which must be an earlier result of `uses()`. This isolates tests."""
+    def reset(self, kept: Iterable[NameUse], test_modules: Collection[str]) -> None:
+        """
+        Isolate the next test from all uses except `kept`, which must be an earlier result of `uses()`.
+
+        Two classes that are both defined outside `test_modules` still clash across tests, as they would in production.
+        """
         with self._lock.get():
             self._accepted = set(kept)
-            self._by_name = {}
-            for use in self._accepted:
-                self._by_name.setdefault((use.what, use.name), []).append(use)
+            self._test_modules = test_modules
+            for uses in self._by_name.values():
+                uses[:] = {use for use in uses if use in self._accepted or use.kind.__module__ not in test_modules}
 
     def _add_new(self, use: NameUse) -> None:
         key = (use.what, use.name)
@@ -114,6 +119,8 @@ class StoredNames:
             for other in earlier:
                 if is_same_class(other.kind, use.kind):
                     continue
+                if use.kind.__module__ in self._test_modules and other not in self._accepted:
+                    continue  # only an earlier test has used the other class
                 warning = _check_sharing(other, use)
                 clash = (use.name, frozenset([other.class_name, use.class_name]))
                 if warning and clash not in self._reported:

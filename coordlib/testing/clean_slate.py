@@ -16,6 +16,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
+from types import ModuleType
 from typing import Final
 
 import pytest
@@ -73,17 +74,23 @@ class CleanSlate:
     def __init__(self, client: PluginClient) -> None:
         self._client = client
         self._imported_names: dict[ClusterNode, frozenset[NameUse]] = {}
+        self._test_modules = {"types"}  # Python 3.11 gives this module to the classes from `make_dataclass`
 
-    def pytest_collection_finish(self) -> None:
+    def pytest_collection_finish(self, session: pytest.Session) -> None:
         # A node remembers which class uses each name of an event type or a category, and objects to a second class with
-        # the same name. `clean` makes it forget the classes of earlier tests. It keeps those that were used while the
+        # the same name. `clean` makes it forget the classes that tests define. It keeps all that were used while the
         # application was imported, so that a test still reveals a clash with them.
         self._imported_names = {node: node.stored_names.uses() for node in existing_nodes()}
+        for item in session.items:
+            if isinstance(item, pytest.Function):
+                self._test_modules.update([item.module.__name__, item.function.__module__])  # a test may be inherited
+        plugins = session.config.pluginmanager.get_plugins()  # these include each conftest.py
+        self._test_modules.update(plugin.__name__ for plugin in plugins if isinstance(plugin, ModuleType))
 
     def clean(self) -> None:
         """Remove all data, and wait for this process to catch up. Fail the test if a handler does not."""
         for node in existing_nodes():
-            node.stored_names.reset(self._imported_names.get(node, ()))
+            node.stored_names.reset(self._imported_names.get(node, ()), self._test_modules)
         if not self._client.is_in_use():
             return
         # Let the handlers finish with the last test's data first, because they may write more. Delete the streams even

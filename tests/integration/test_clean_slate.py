@@ -132,3 +132,47 @@ def test_no_test_sees_what_an_earlier_one_has_left(pytester: pytest.Pytester, sh
     pytester.makeconftest(f"import os; os.environ['COORDLIB_SHARDS'] = '{shards}'")
     pytester.makepyfile(shop=SHOP, test_data=DATA, test_handlers=HANDLERS)
     pytester.runpytest_subprocess("--coordlib-local", timeout=100).assert_outcomes(passed=30)
+
+
+FEATURE = """
+    from dataclasses import dataclass
+
+    @dataclass
+    class Created:
+        pass
+
+    def define():
+        @dataclass
+        class Removed:
+            pass
+        return Removed
+"""
+OWN_CLASSES = """
+    from dataclasses import make_dataclass
+    import conftest, orders, pytest
+
+    @pytest.mark.parametrize("kind", [Created, orders.Created, conftest.Created, make_dataclass("Created", [])])
+    def test_is_independent(kind, coordlib_clean_slate):
+        from shop import cluster
+        cluster.stream("things").append(kind())
+"""
+CLASHES = """
+    import coordlib, orders, pytest, users
+
+    def test_orders(coordlib_clean_slate):
+        from shop import cluster
+        cluster.stream("orders").append([orders.Created(), orders.define()()])
+
+    @pytest.mark.parametrize("kind", [users.Created, users.define()])
+    def test_users(kind, coordlib_clean_slate):
+        from shop import cluster
+        with pytest.raises(coordlib.UsageError, match="orders.* and users.* both use the event type"):
+            cluster.stream("users").append(kind())
+"""
+
+
+@pytest.mark.slow
+def test_only_the_event_classes_of_the_application_clash_across_tests(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile(shop=SHOP, orders=FEATURE, users=FEATURE, conftest=FEATURE)
+    pytester.makepyfile(test_a=FEATURE + OWN_CLASSES, test_b=FEATURE + OWN_CLASSES, test_c=CLASHES)
+    pytester.runpytest_subprocess("--coordlib-local", timeout=100).assert_outcomes(passed=11)
