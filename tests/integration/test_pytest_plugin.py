@@ -26,7 +26,9 @@ FAILING = """
 
 def run(pytester: pytest.Pytester, *arguments: str) -> pytest.RunResult:
     # Disable other plugins, because importing them adds a second to each run.
-    return pytester.runpytest_inprocess("-p", "no:hypothesispytest", "-p", "no:cacheprovider", *arguments)
+    return pytester.runpytest_inprocess(
+        "-p", "no:hypothesispytest", "-p", "no:cacheprovider", "-p", "no:asyncio", *arguments
+    )
 
 
 def seeds_of(result: pytest.RunResult, word: str) -> list[int]:

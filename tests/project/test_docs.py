@@ -34,6 +34,8 @@ from coordlib.testing.ports import free_port
 from tests.support.clusters import SECRET
 from tests.support.etcd import servers
 
+pytest_plugins = ["pytester"]
+
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = {path: path.read_text("utf-8") for path in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))}
 BLOCK = re.compile(r"^ *(?:```py(?:thon)?\b[^\n]*|<!-- test)\n(.*?)^ *(?:```|-->)$", re.M | re.S)
@@ -150,6 +152,16 @@ def test_the_tasks_in_the_ids_guide_mint_distinct_ids(library: str) -> None:
     assert len(set(re.findall(r"(\d+): '(?:apple|pear)'", output))) == 8
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["strict", "auto"])
+def test_the_test_modules_in_the_testing_guide_pass_twice(mode: str, pytester: pytest.Pytester) -> None:
+    blocks = BLOCK.findall(PAGES[ROOT / "docs/guide/testing-your-application.md"])
+    modules = [block for block in blocks if block.startswith("# test_")]
+    pytester.makepyfile(**{f"test_{number}": source for number, source in enumerate(modules * 2)})
+    pytester.makeini(f"[pytest]\nasyncio_mode = {mode}\nusefixtures = coordlib_clean_slate")
+    pytester.runpytest_subprocess("--coordlib-local", timeout=100).assert_outcomes(passed=4)
+
+
 @pytest.mark.usefixtures("project")
 @pytest.mark.parametrize(
     "page",
@@ -180,7 +192,7 @@ def test_the_code_blocks_of_a_page_run(
         )
         for block in BLOCK.finditer(PAGES[page]):
             source = dedent(block[1])
-            if source in SHOP or OTHER_SYSTEM.match(source) or source.startswith("# abort.py"):
+            if source in SHOP or OTHER_SYSTEM.match(source) or source.startswith(("# abort.py", "# test_visits.py")):
                 continue  # these blocks have their own tests
             if named := FILE_NAME.match(source):
                 _import_as(Path(named[1]), source)
