@@ -20,6 +20,7 @@ from enum import Enum
 from typing import Generic, NamedTuple, TypeVar
 
 from coordlib.config.model import plain_name
+from coordlib.credentials import redact
 from coordlib.errors import UsageError
 from coordlib.operations.parallel import Stages
 from coordlib.txn.gtid import resource_tag
@@ -151,6 +152,11 @@ class Recoverable(ABC):
     def __init__(self, name: str) -> None:
         if not name:
             raise UsageError("a resource needs a name: the same on every node that reaches the same database")
+        if (shown := redact(str(name))) != str(name):
+            raise UsageError(
+                f"the resource's name {shown!r} contains a credential, which would then appear in logs. "
+                'Pass a name such as "orders" first, and then the connection settings'
+            )
         self.name = plain_name(name)
         self.tag = resource_tag(self.name)
 
