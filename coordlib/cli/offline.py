@@ -192,7 +192,7 @@ def print_next_steps(values: dict[str, Any], machine: Machine) -> None:
     )
     others = [f"{name}={endpoint}" for name, endpoint in values["members"].items() if name != node]
     show(f"     coordlib members add {' '.join(others) or 'NAME=ENDPOINT ...'}")
-    show("3. Restart all applications. If they use transactions, look at `coordlib tx in-doubt`.")
+    show("3. Restart all applications. If they use transactions, check their logs for branches that are in doubt.")
 
 
 def _format_time(unix_ms: int) -> str:
