@@ -146,7 +146,7 @@ class ThreadScheduler:
         self.current: SimulatedThread | None = None  # the thread that has control, or None if the main thread has
         self.is_over = False  # whether `unwind_threads` has been called
         self.is_running_world = False  # False while the main thread runs the test's own code
-        self._forces_real_locks = False  # see `real_locks`
+        self._real_lock_idents: list[int] = []  # the threads that are inside `real_locks`
         self.main_ident = get_ident()  # the simulation's main thread, which runs the world and the test
         # The process whose callbacks are currently running on the simulation's main thread.
         self.callback_host: ThreadHost | None = None
@@ -180,7 +180,7 @@ class ThreadScheduler:
         This is the case for code in a simulated process. It is also the case for the test's own code, so that the test
         can create a lock or an event and pass it to an application.
         """
-        if self._forces_real_locks:
+        if get_ident() in self._real_lock_idents:
             return False
         if self.calling_host() is not None:
             return True
@@ -188,13 +188,12 @@ class ThreadScheduler:
 
     @contextmanager
     def real_locks(self) -> Iterator[None]:
-        """Make all locks that are created in the block real, regardless of the caller."""
-        was_forced = self._forces_real_locks
-        self._forces_real_locks = True
+        """Make all locks that the calling thread creates in the block real."""
+        self._real_lock_idents.append(get_ident())
         try:
             yield
         finally:
-            self._forces_real_locks = was_forced
+            self._real_lock_idents.remove(get_ident())
 
     def digest(self) -> bytes:
         """Return a checksum of the order in which threads ran."""
