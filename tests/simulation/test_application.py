@@ -363,6 +363,19 @@ def test_an_application_is_restarted_after_an_error_listed_in_restart_on() -> No
         assert sim.applications["n1"].starts == 3
 
 
+def test_an_application_is_restarted_after_a_group_of_listed_errors_only() -> None:
+    groups = iter([[coordlib.NoQuorum("first")], [coordlib.NoQuorum("second"), ValueError("a bug")]])
+
+    def main(cluster: coordlib.Cluster) -> None:
+        raise ExceptionGroup("from a TaskGroup", next(groups))
+
+    with Simulation(members=1) as sim:
+        application = sim.start("worker", main, restart_on=(coordlib.NoQuorum,))
+        with pytest.raises(SimulationFailed, match="ExceptionGroup in worker"):
+            sim.run(seconds=5)
+        assert application.starts == 2
+
+
 FAULTS = [kind for kind in FAULT_KINDS if kind not in ("wipe", "swap")]
 
 

@@ -41,6 +41,17 @@ def test_a_failed_assertion_lists_the_pause_the_lost_lock_and_the_restart(caplog
     )
 
 
+def test_a_loss_that_is_noticed_during_the_release_is_listed() -> None:
+    def main(cluster: coordlib.Cluster) -> None:
+        with cluster.lock("job"):
+            sim.isolate("worker")
+
+    with pytest.raises(SimulationFailed, match="worker: lock 'job' lost before it was released"):
+        with Simulation(members=1, session_ttl=2) as sim:
+            sim.start("worker", main)
+            sim.run(seconds=5)
+
+
 def test_a_random_fault_is_listed_with_the_process_that_it_hit() -> None:
     with Simulation(members=1, faults=["pause_client"]) as sim:
         sim.start("worker", lambda cluster: time.sleep(60))
