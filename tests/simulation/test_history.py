@@ -46,9 +46,9 @@ def test_a_loss_that_is_noticed_during_the_release_is_listed() -> None:
         with cluster.lock("job"):
             sim.isolate("worker")
 
-    with pytest.raises(SimulationFailed, match="worker: lock 'job' lost before it was released"):
-        with Simulation(members=1, session_ttl=2) as sim:
-            sim.start("worker", main)
+    with Simulation(members=1, session_ttl=2) as sim:
+        sim.start("worker", main)
+        with pytest.raises(SimulationFailed, match="worker: lock 'job' lost before it was released"):
             sim.run(seconds=5)
 
 
