@@ -25,7 +25,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 _CREDENTIALS: Final = (
     r"(coord(?:key)?1-)[\w-]{20,}",  # a secret or a client key, even a truncated one
     r"(:/+[^\s:/]*:)(?!password@)\S+(?=@)",  # the password in a URL, except for the placeholder in our examples
-    r"(password=)\S+",  # the password in a libpq connection string
+    r"(password=)(?:'[^']*'|\S+)",  # the password in a libpq connection string
     r"('etcds?://)[^']+",  # a quoted etcd URL, which may have been split at a comma or "=" in its password
 )
 

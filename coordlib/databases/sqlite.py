@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from coordlib.config.model import milliseconds
+from coordlib.credentials import hides_credentials
 from coordlib.databases.base import BranchBase, Phase, ResourceBase, check_configure, error_of
 from coordlib.databases.failures import Failures
 from coordlib.databases.pools import IdleConnections
@@ -58,6 +59,7 @@ class SQLite(ResourceBase[sqlite3.Connection]):
 
     can_prepare = False
 
+    @hides_credentials
     def __init__(
         self,
         name: str,

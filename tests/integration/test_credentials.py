@@ -127,6 +127,7 @@ def test_a_mistake_in_a_file_reveals_nothing(text: str, tmp_path: Path) -> None:
         (lambda: databases.PostgreSQL(f"password={PASSWORD}", "orders"), "password="),
         (lambda: databases.PostgreSQL(DATABASE_URL), "Pass a name"),
         (lambda: databases.MySQL(f"mysql://me:{PASSWORD}@db1"), "Pass a name"),
+        (lambda: databases.SQLite(f"password='with a {PASSWORD}'", "shop.db"), "Pass a name"),
         (lambda: Cluster(**member()).resource(DATABASE_URL), "a str is not a resource"),
         (lambda: databases.MySQL("orders", password=PASSWORD, autocommit=True), "autocommit"),
         (
