@@ -364,10 +364,10 @@ def test_an_application_is_restarted_after_an_error_listed_in_restart_on() -> No
 
 
 def test_an_application_is_restarted_after_a_group_of_listed_errors_only() -> None:
-    groups = iter([[coordlib.NoQuorum("first")], [coordlib.NoQuorum("second"), ValueError("a bug")]])
+    groups: list[list[Exception]] = [[coordlib.NoQuorum("first")], [coordlib.NoQuorum("second"), ValueError("a bug")]]
 
     def main(cluster: coordlib.Cluster) -> None:
-        raise ExceptionGroup("from a TaskGroup", next(groups))
+        raise ExceptionGroup("from a TaskGroup", groups.pop(0))
 
     with Simulation(members=1) as sim:
         application = sim.start("worker", main, restart_on=(coordlib.NoQuorum,))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import socket
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -95,22 +94,6 @@ def test_other_threads_can_use_a_real_cluster_during_a_simulation(real: coordlib
         sim.start("n1", lambda cluster: cluster.counter("uses").add(10))
         sim.run(seconds=2)
     assert counter.value() == 1
-
-
-@pytest.mark.parametrize("use", USES)
-def test_the_test_itself_can_use_a_real_cluster_during_a_simulation(use: str) -> None:
-    real = coordlib.local()
-    with Simulation(members=1) as sim, real:
-        sim.run(seconds=1)
-        USES[use](real)()
-
-
-def test_the_test_can_start_a_thread_during_a_simulation(real: coordlib.Cluster) -> None:
-    with Simulation(members=1):
-        thread = threading.Thread(target=real.counter("uses").add)
-        thread.start()
-        thread.join()
-        assert real.counter("uses").value() == 1
 
 
 def test_importing_a_module_that_declares_a_real_cluster_is_not_a_use() -> None:

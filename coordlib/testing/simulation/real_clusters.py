@@ -3,7 +3,7 @@ The guard that keeps simulated code away from real clusters, such as an applicat
 
 Invariant: if simulated code uses a real cluster object, nothing reaches the real cluster, and the simulation fails.
 Raising an error would not be enough, because applications catch errors in order to survive faults. Code outside the
-simulation, such as the test itself or another of its threads, can use the same object as usual.
+simulation, such as another thread of the test, can use the same object as usual.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from unittest.mock import patch
 
 from coordlib.api.cluster.node import ClusterNode, existing_nodes
 from coordlib.api.ids import Generators
-from coordlib.api.maps.eventual_contents import ContentsLoader
 from coordlib.api.maps.sequential import _SequentialBase
 from coordlib.api.routing import root_of
 from coordlib.ids.minter import Minter
@@ -53,11 +52,9 @@ class RealClusterGuard:
             return property(self._guarded(method.fget, is_real))
 
         def guarded(owner: object, *args: Any, **kwargs: Any) -> Any:
-            if not is_real(owner):
-                return method(owner, *args, **kwargs)
-            self._refuse_simulated_caller()
-            with self._scheduler.real_locks():  # the test's own thread cannot wait for a reply on a simulated lock
-                return method(owner, *args, **kwargs)
+            if is_real(owner):
+                self._refuse_simulated_caller()
+            return method(owner, *args, **kwargs)
 
         return guarded
 
@@ -86,10 +83,8 @@ def _is_real_minter(minter: Minter) -> bool:
     return any(ids._minter is minter for each in registries if each for ids in list(each._generators.values()))
 
 
-_NODE_METHODS: Final = ("driver", "launch", "wait_for_start", "reopen", "close", "run", "send", "component")
 _ENTRY_POINTS: Final[list[tuple[type, str, Callable[[Any], bool]]]] = [
-    *((ClusterNode, name, _is_real_node) for name in _NODE_METHODS),
-    (ContentsLoader, "wait_on_first_use", lambda loader: _is_real_node(root_of(loader.node))),  # it bypasses `run`
+    *((ClusterNode, name, _is_real_node) for name in ("driver", "launch", "reopen", "close", "send", "component")),
     # After their first use, id generators and sequential maps work without their node.
     (Minter, "_run_locked", _is_real_minter),
     (_SequentialBase, "_peek", lambda sequential: _is_real_node(root_of(sequential._node))),

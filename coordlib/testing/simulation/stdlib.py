@@ -187,7 +187,7 @@ def simulated_thread_start(self: threading.Thread) -> None:
         # test has created contains a simulated lock, on which the test cannot wait. Replace it with a real event.
         with scheduler.real_locks():
             self._started = threading.Event()  # type: ignore[attr-defined]
-            start_thread(self)
+        start_thread(self)
         return
     if getattr(self, _SIMULATED_THREAD_ATTRIBUTE, None) is not None:
         raise RuntimeError("threads can only be started once")
