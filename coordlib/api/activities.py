@@ -29,10 +29,10 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Collection, Iterator, Set
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from enum import Enum, IntEnum, auto
 from typing import Final, Self
-from weakref import ref
+from weakref import WeakSet, ref
 
 from coordlib.api.owners import (
     Owner,
@@ -183,6 +183,9 @@ class Activity:
     def is_recorded(self) -> bool:
         return self in self._record
 
+    def is_entered_in(self, context: Context) -> bool:
+        return ref(self) in context.get(_entered, ())
+
     @property
     def has_nested_work(self) -> bool:
         """True if work that began inside this activity is running, possibly in another thread or task."""
@@ -231,7 +234,7 @@ class Activity:
 
     @property
     def is_idle_leadership(self) -> bool:
-        """True for the grant of an election, unless the leader is known to have work in progress."""
+        """True for the grant of an election, unless the leader may have work in progress besides the caller's wait."""
         return False
 
     def mark_caller_idle(self) -> None:
@@ -274,9 +277,13 @@ class Activities:
     * `wait_for_outcomes` refuses nothing. It is for a web server that stops in a process that may continue.
     * `stop_handlers` refuses new handlers. It is for a web server that was told to terminate.
     * `drain` refuses all new work except hooks and admitted work. It is for `close()`.
+
+    Attributes:
+        closing_tasks: The tasks that have awaited `close()`, and so are not doing a leader's work.
     """
 
     def __init__(self, clock: Callable[[], int]) -> None:
+        self.closing_tasks = WeakSet[Owner]()
         self._clock = clock
         self._phase = _Phase.OPEN
         self._all: dict[Activity, None] = {}  # an ordered set, which is copied before iteration

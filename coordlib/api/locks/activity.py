@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Collection
 from typing import Protocol
-from weakref import ref
+from weakref import WeakSet, ref
 
 from coordlib.api.activities import Activities, Activity, ActivityKind
 from coordlib.api.locks.deadlocks import LockClaim
-from coordlib.api.owners import Owner, current_owner, describe_owner, has_finished, runs_in_parallel
+from coordlib.api.owners import Owner, current_owner, describe_owner, has_finished, other_tasks, runs_in_parallel
 from coordlib.operations.request import SessionState, SessionView
 
 __all__ = ["LockActivity"]
@@ -46,6 +47,8 @@ class LockActivity(Activity):
       holders that check `should_stop`, even if they use a `with` block.
     """
 
+    _older_tasks: Collection[Owner] = ()
+
     def __init__(self, record: Activities, acquisition: _AcquisitionView) -> None:
         # Only a running handler admits new locks. If blocks did too, threads would keep locking while a holder stops.
         may_help = () if acquisition.is_leadership else (ActivityKind.HANDLER,)
@@ -53,7 +56,12 @@ class LockActivity(Activity):
         self._acquisition = acquisition
         self._busy: set[ref[Owner]] = set()  # not a `WeakSet`, which cannot be copied while another thread adds to it
         if acquisition.is_leadership:
-            self.enter()  # for `has_nested_work`
+            self.enter()  # for `has_nested_work` and `_has_other_tasks`
+
+    def mark_granted(self) -> None:
+        """Record which tasks already exist when an election is won, because they cannot be the leader's jobs."""
+        if self._acquisition.is_leadership:
+            self._older_tasks = WeakSet(other_tasks())
 
     @property
     def _live_stop_checker(self) -> Owner | None:
@@ -101,10 +109,18 @@ class LockActivity(Activity):
 
     @property
     def is_idle_leadership(self) -> bool:
-        if not self._acquisition.is_leadership or self.has_nested_work:
+        if not self._acquisition.is_leadership or self.has_nested_work or self._has_other_tasks:
             return False
         workers = [reference() for reference in self._busy.copy()]
         return all(worker is None or has_finished(worker) for worker in workers)
+
+    @property
+    def _has_other_tasks(self) -> bool:
+        """True if the leader may have a task besides the caller, which a `TaskGroup` would cancel after an error."""
+        tasks = [task for task in other_tasks() if task not in self._record.closing_tasks]
+        if sys.version_info >= (3, 12):
+            return any(self.is_entered_in(task.get_context()) for task in tasks)
+        return any(task not in self._older_tasks for task in tasks)  # Python 3.11 does not reveal a task's context
 
     def mark_caller_busy(self) -> None:
         """Record that the current thread or task checks `should_stop`, so it can be expected to stop by itself."""

@@ -10,6 +10,8 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from contextvars import copy_context
+from functools import partial
 from typing import Any
 
 import pytest
@@ -306,20 +308,23 @@ def test_an_idle_leader_stops_waiting(kind: str) -> None:
 
 @pytest.mark.parametrize("shards", [1, 3])
 @pytest.mark.parametrize("kind", ITERATORS)
-def test_the_tasks_of_a_leader_stop_waiting_too(kind: str, shards: int) -> None:
-    async def follow(items: Any) -> None:
-        async for _ in items:
-            pass
-
+def test_an_idle_leader_stops_waiting_beside_tasks_that_are_not_its_own(kind: str, shards: int) -> None:
     async def main() -> None:
-        async with (
-            coordlib.AsyncCluster.local(shards=shards) as cluster,
-            cluster.election("e"),
-            ITERATORS[kind](cluster) as items,
-        ):
-            await cluster.close(wait=False)
+        async with coordlib.AsyncCluster.local(shards=shards) as cluster:
+            is_leading = asyncio.Event()
+
+            async def lead() -> None:
+                async with cluster.election("e"), ITERATORS[kind](cluster) as items:
+                    is_leading.set()
+                    async for _ in items:
+                        pass
+
+            leader = asyncio.create_task(lead())
+            await is_leading.wait()
+            closing = asyncio.create_task(cluster.close())  # as a signal handler does
             with pytest.raises(ClusterClosed, match="this leader"):
-                await asyncio.create_task(follow(items))
+                await leader
+            await closing
 
     asyncio.run(main())
 
@@ -339,39 +344,62 @@ def test_a_leader_keeps_waiting_in_the_middle_of_other_work(nesting: str) -> Non
         assert next(changes).key == "a"
 
 
-@pytest.mark.parametrize("job", ["lock", "transaction", "step"])
-def test_a_leaders_watch_keeps_waiting_until_its_other_task_has_finished_its_job(job: str) -> None:
+@pytest.mark.parametrize("job", ["lock", "transaction"])
+def test_a_leaders_watch_keeps_waiting_until_its_other_thread_has_finished_its_job(job: str) -> None:
+    has_begun = threading.Event()
+    may_finish = threading.Event()
+
+    def work() -> None:
+        with cluster.lock("a") if job == "lock" else cluster.transaction(timeout=60):
+            has_begun.set()
+            may_finish.wait()
+
+    with coordlib.local() as cluster, cluster.election("e"), cluster.map("settings").watch() as changes:
+        worker = Background(partial(copy_context().run, work))
+        has_begun.wait()
+        cluster.close(timeout=60, wait=False)
+        cluster.map("settings")["a"] = 1
+        try:
+            assert next(changes).key == "a"
+        finally:
+            may_finish.set()
+        worker.result()
+        with pytest.raises(ClusterClosed, match="this leader"):
+            next(changes)
+
+
+def test_a_leaders_watch_keeps_waiting_until_the_tasks_that_it_created_have_finished() -> None:
     async def main() -> None:
         async with (
             coordlib.AsyncCluster.local() as cluster,
-            cluster.election("e") as grant,
+            cluster.election("e"),
             cluster.map("settings").watch() as changes,
         ):
-            has_begun = asyncio.Event()
             may_finish = asyncio.Event()
-
-            async def do_job() -> None:
-                has_begun.set()
-                await may_finish.wait()
-
-            async def work() -> None:
-                if job == "step":
-                    while not grant.should_stop:
-                        await do_job()
-                else:
-                    async with cluster.lock("a") if job == "lock" else cluster.transaction(timeout=60):
-                        await do_job()
-                    await asyncio.Event().wait()  # the task need not end
-
-            worker = asyncio.create_task(work())
-            await has_begun.wait()
+            job = asyncio.create_task(may_finish.wait())
             await cluster.close(timeout=60, wait=False)
             await cluster.map("settings").put("a", 1)
             assert (await anext(changes)).key == "a"
             may_finish.set()
+            await job
             with pytest.raises(ClusterClosed, match="this leader"):
                 await anext(changes)
-            worker.cancel()
+
+    asyncio.run(main())
+
+
+def test_a_watch_in_a_task_group_does_not_cancel_the_leaders_own_job() -> None:
+    async def main() -> None:
+        async with (
+            coordlib.AsyncCluster.local() as cluster,
+            cluster.election("e"),
+            cluster.map("settings").watch() as changes,
+            asyncio.TaskGroup() as tasks,
+        ):
+            await cluster.close(timeout=60, wait=False)
+            watcher = tasks.create_task(changes.__anext__())
+            await cluster.map("settings").put("a", 1)
+            assert (await watcher).key == "a"
 
     asyncio.run(main())
 
@@ -388,22 +416,20 @@ def test_a_leaders_watch_keeps_waiting_while_a_thread_that_was_told_to_stop_clea
             next(changes)
 
 
-def test_two_idle_tasks_that_check_should_stop_do_not_wait_for_each_other() -> None:
-    async def main() -> None:
-        async with coordlib.AsyncCluster.local() as cluster, cluster.election("e") as grant:
-            have_checked = asyncio.Barrier(2)
+def test_two_idle_threads_that_check_should_stop_do_not_wait_for_each_other() -> None:
+    have_checked = threading.Barrier(2)
 
-            async def follow(name: str) -> None:
-                assert grant.should_stop
-                await have_checked.wait()
-                async with cluster.map(name).watch() as changes:
-                    with pytest.raises(ClusterClosed, match="this leader"):
-                        await anext(changes)
+    def follow(name: str) -> None:
+        assert grant.should_stop
+        have_checked.wait()
+        with cluster.map(name).watch() as changes, pytest.raises(ClusterClosed, match="this leader"):
+            next(changes)
 
-            await cluster.close(timeout=60, wait=False)
-            await asyncio.gather(follow("jobs"), follow("settings"))
-
-    asyncio.run(main())
+    with coordlib.local() as cluster, cluster.election("e") as grant:
+        cluster.close(timeout=60, wait=False)
+        other = Background(partial(copy_context().run, follow, "jobs"))
+        follow("settings")
+        other.result()
 
 
 def test_neither_unrelated_work_nor_a_second_election_keeps_a_leader_waiting() -> None:
