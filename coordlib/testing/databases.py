@@ -66,16 +66,13 @@ class PostgreSQLServer(DatabaseServer):
             connection.execute("CREATE TABLE orders (id bigint)")
 
     Args:
-        settings: Server settings, in addition to `max_prepared_transactions=16`.
+        settings: Server settings, in addition to `max_prepared_transactions=16`. `fsync` is on by default.
 
     Raises:
         ServerMissing: PostgreSQL is not installed.
         StartError: initdb failed.
 
     .. versionadded:: 0.1
-
-    .. versionchanged:: 0.5
-        `fsync` is on by default.
     """
 
     users = ("postgres",)
@@ -214,9 +211,6 @@ class _MySQLFamilyServer(DatabaseServer):
             database: The database to use, which must already exist.
             user: The user to connect as.
             driver: The driver that will receive the arguments. The default is PyMySQL if it is installed.
-
-        .. versionchanged:: 0.3
-            Added `driver`.
         """
         options = {"unix_socket": str(self.socket), "user": user}
         if driver == "mysqlclient" or importlib.util.find_spec("pymysql") is None:

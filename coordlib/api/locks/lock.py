@@ -356,8 +356,6 @@ class Lock(LockBase):
     `LockLost` if the lock was lost, unless the block is already raising another exception.
 
     .. versionadded:: 0.1
-    .. versionchanged:: 0.3
-        It supports `async with`, and a wait that can never end raises `UsageError`.
     """
 
     def __enter__(self) -> Grant:

@@ -250,9 +250,6 @@ class Aggregates(_AggregatesBase[A]):
     `str(id)`, so `7` and `"7"` are the same aggregate, whose `id` is `"7"`. Any other id raises `UsageError`.
 
     .. versionadded:: 0.1
-
-    .. versionchanged:: 0.5
-        An id can be an int or a UUID.
     """
 
     def get(self, id: str | int | UUID) -> A:

@@ -198,9 +198,6 @@ class _TransactionBase:
 
         In a hosted service or an HTTP callee, the hook runs in that process when the outcome arrives: on a new thread,
         or in the event loop of an `AsyncCluster`. The caller waits for such hooks for up to a second.
-
-        .. versionchanged:: 0.4
-            A method of a hosted service can register hooks.
         """
         self._lifecycle.scope.add_hook("on_commit", hook)
 
@@ -212,9 +209,6 @@ class _TransactionBase:
 
         In an HTTP callee, the hook also runs if only this request has failed and the caller commits without it. In a
         hosted service, it runs once the service's work has been rolled back, even if the method has raised.
-
-        .. versionchanged:: 0.4
-            A method of a hosted service can register hooks.
         """
         self._lifecycle.scope.add_hook("on_abort", hook)
 

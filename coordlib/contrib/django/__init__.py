@@ -152,7 +152,7 @@ def register_databases() -> None:
 
     From then on, hooks also get the `threading.local` objects whose import paths are in `COORDLIB_THREAD_LOCALS`,
     and the tables in `COORDLIB_LOCKED_TABLES` are locked as described in docs/reference/row-locks.md. Locked tables
-    are a provisional feature: after 0.5.0, they may change in any minor release.
+    are a provisional feature: they may change in any minor release.
 
     Raises:
         ConfigError: One of these settings is invalid.
@@ -185,8 +185,6 @@ class TransactionMiddleware:
     `coordlib.contrib.web.ASGIMiddleware`.
 
     .. versionadded:: 0.1
-    .. versionchanged:: 0.4
-        Nothing joins without `COORDLIB_PATHS`, and an entry can name a method.
     """
 
     sync_capable = True

@@ -147,12 +147,6 @@ class ASGIMiddleware:
             loop, the lifespan fails to start with this error instead, and every request raises it.
 
     .. versionadded:: 0.1
-    .. versionchanged:: 0.3
-        Added the keyword arguments.
-    .. versionchanged:: 0.4
-        Only the endpoints in `paths` join, and an entry can name a method.
-    .. versionchanged:: 0.5
-        `paths` accepts `{name}`, and an invalid argument of `add_middleware` stops the server from starting.
     """
 
     _creation_error: Exception | None = None  # set by `_keeping_errors_for_lifespan`
@@ -313,11 +307,6 @@ class WSGIMiddleware:
         ConfigError: An option is invalid, or a library cannot be patched. See docs/reference/patches.md.
 
     .. versionadded:: 0.1
-    .. versionchanged:: 0.3
-        Added the keyword arguments.
-    .. versionchanged:: 0.4
-        Only the endpoints in `paths` join, and an entry can name a method. Hooks get only the values that `flask_g`
-        lists.
     """
 
     def __init__(

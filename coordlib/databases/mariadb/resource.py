@@ -109,9 +109,6 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         is_durable: Pass False to accept server settings that could lose prepared branches in a power failure.
         parameters: The arguments for `pymysql.connect`, including `database`. If PyMySQL is not installed, they go to
             mysqlclient. `connect_timeout` is 5 s by default, and also applies to `connect`.
-
-    .. versionchanged:: 0.3
-        mysqlclient is supported.
     """
 
     PREPARES: ClassVar[bool] = True

@@ -86,7 +86,7 @@ class SQLAlchemy(EngineResource[Session]):
             connection to MySQL or MariaDB at REPEATABLE READ, so pass `isolation_level="READ COMMITTED"` there.
         locked_tables: The mapped classes or `Table` objects whose rows are locked before they are read by key, in any
             request that may write and in `locking_rows` blocks. See docs/reference/row-locks.md. This is a provisional
-            feature: after 0.5.0, it may change in any minor release.
+            feature: it may change in any minor release.
         early_listeners: Pass True to accept `after_commit` listeners, which run at the provisional commit. They should
             pass their work to `Cluster.on_commit`. By default, committing such a session in a transaction raises
             `UsageError`.
@@ -101,9 +101,6 @@ class SQLAlchemy(EngineResource[Session]):
 
     Raises:
         ConfigError: An option is unknown or invalid.
-
-    .. versionchanged:: 0.4
-        Added `locked_tables`.
 
     .. versionchanged:: 0.6
         Added `finish_via`.
