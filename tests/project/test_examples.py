@@ -42,6 +42,11 @@ def test_every_example_has_a_test() -> None:
     assert [path.name for path in EXAMPLES.glob("*.py") if f'"{path.name}"' not in tests] == []
 
 
+def test_the_index_links_to_every_example() -> None:
+    linked = set(re.findall(r"\]\((\w[\w.]*)\)", (EXAMPLES / "README.md").read_text("utf-8")))
+    assert linked == {path.name for path in EXAMPLES.glob("[a-z]*")} - {"README.md"}
+
+
 def test_quickstart_needs_no_configuration() -> None:
     assert "eur = 1.09" in run("quickstart.py")
 
