@@ -13,9 +13,24 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
+  # The full check takes about an hour, so this job gives a pull request its first answer.
+  quick:
+    if: github.event_name == 'pull_request'
+    runs-on: ubuntu-latest
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make lint
+      - run: make test
+
   linux:
     runs-on: ubuntu-latest
-    timeout-minutes: 75
+    timeout-minutes: 100
     # .ci/run installs Debian packages. The fault tests need privileges to create network namespaces and loop devices,
     # and an init process to reap the processes that they orphan.
     container:
