@@ -111,7 +111,6 @@ nav:
       - operate/maintenance.md
       - Members: operate/members.md
       - Backups: operate/backups.md
-      - Excluded workers in 0.4.0: operate/excluded-workers.md
       - operate/shards.md
       - operate/etcd.md
   - Reference:
@@ -129,6 +128,9 @@ nav:
       - reference/stability.md
       - reference/tested.md
       - reference/changelog.md
+      - Earlier releases:
+          - reference/history.md
+          - Excluded workers in 0.4.0: operate/excluded-workers.md
       - Python API: []
   - Internals:
       - internals/architecture.md
