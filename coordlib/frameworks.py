@@ -6,8 +6,7 @@ must not be released inside `atomic()`. The core must not import Django, so it c
 `frameworks` instead. Each Django database is added to that list when it is registered for use in transactions. The list
 is global to the process, because the connections are too.
 
-Two terms are used below. A *hook* is an application's function that runs after a transaction has committed or rolled
-back. A *callback* is one that coordlib calls outside a web request, such as the handler of an event.
+A *callback* is an application's function that coordlib calls outside a web request, such as the handler of an event.
 
 This module is private, and imports no framework. Besides `frameworks`, it has two more registries through which the
 core learns about other libraries: `task_detectors` and `independent_aliases`. The code for particular libraries is in

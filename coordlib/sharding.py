@@ -1,9 +1,8 @@
 """
 The mapping from names to shards, and from shards to endpoints and directories. See docs/internals/adr/0015-shards.md.
 
-A cluster can be split into *shards*. Each shard is a separate Raft group that stores some of the locks, maps and
-streams. Every member runs all the shards, each with its own endpoint and directory. A cluster "without shards" has
-exactly one.
+Each shard is a separate Raft group. Every member runs all the shards, each with its own endpoint and directory. A
+cluster "without shards" has exactly one.
 
 An object's shard is chosen by hashing the *tag* of its name. The tag of "{order-17}-items" is "order-17", and a name
 without braces is normally its own tag. Names with the same tag are therefore always on the same shard.

@@ -6,8 +6,6 @@ therefore an `Activity`, and is listed in the *record*, which is the `Activities
 are used below:
 
 * A *handler* is an application's function that coordlib calls for an event, a change to a map or a call to a service.
-* A *hook* is an application's function that runs after a transaction has committed or rolled back.
-* A *joined* transaction was begun by another application, which then called this one over HTTP.
 * The *owner* of an activity is the thread or asyncio task that does its work.
 * An activity *encloses* the code that runs in its owner, or that has inherited the owner's context variables.
 

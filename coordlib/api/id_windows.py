@@ -1,9 +1,9 @@
 """
 Keeping the minter of an id generator supplied with time windows.
 
-Ids are unique because the cluster (`machine.ids`) gives each process a *lease*: a worker number, together with a
-*window* of time in which no other process may use that number. It is unrelated to the leases of `Cluster.lease`.
-Windows are measured in the time *units* of the generator's layout.
+Ids are unique because the cluster (`machine.ids`) gives each process a *lease*: a worker number, together with a window
+for it. It is unrelated to the leases of `Cluster.lease`. Windows are measured in the time *units* of the generator's
+layout.
 
 The lease is renewed in the background as long as ids are being minted, so minting only has to wait for the cluster at
 the start, and when the window has expired::

@@ -1,9 +1,9 @@
 """
-Id generators that create (*mint*) unique ids locally, without asking the cluster for each one.
+Id generators that mint unique ids locally, without asking the cluster for each one.
 
 An id consists of a time, a worker number and a sequence number, and the generator's *layout* (see `coordlib.ids`) says
 how many bits each has. A generator has two parts. Its `Minter` produces the ids. Its `WindowKeeper` obtains from the
-cluster a worker number, and a *window* of time in which no other process may use that number.
+cluster a worker number, and a window for it.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
 """
 Detection of two classes whose events would be stored under the same name.
 
-An event is stored under the name of its *type*. An *aggregate* is an object whose state is rebuilt from its events, and
-it keeps them in a stream that is named after its *category*. By default, both of these *stored names* come from the
-name of a class, without its module. `billing.Created` and `shipping.Created` would both be stored as "Created", and the
-events of one could reach the handlers of the other.
+An event is stored under the name of its *type*. An aggregate keeps its events in a stream that is named after its
+category. By default, both of these *stored names* come from the name of a class, without its module. `billing.Created`
+and `shipping.Created` would both be stored as "Created", and the events of one could reach the handlers of the other.
 
 Streams, aggregates and consumers therefore report each class that they use to the cluster object's `StoredNames`. When
 two classes have one name, it counts the *signs of intent*: each of the two names that the application chose explicitly

@@ -5,10 +5,10 @@ An id is an integer that consists of a time, a worker number and a sequence numb
 part has, and in which unit and from which epoch the time is counted. A *generator* is a name in the cluster with a
 fixed layout. No cluster is needed to inspect an id without `--name`.
 
-To generate, or *mint*, ids, a process takes a *lease* on a worker number. The lease comes with a *window*: a range of
-times that only this process may use with that worker number. A cluster that was restored from a backup does not know
-which windows the original cluster granted after the backup, and could grant them again. `coordlib ids skip` prevents
-that by ending all leases and setting a *floor*, a time before which no new window may begin.
+To mint ids, a process takes a *lease* on a worker number. The lease comes with a window. A cluster that was restored
+from a backup does not know which windows the original cluster granted after the backup, and could grant them again.
+`coordlib ids skip` prevents that by ending all leases and setting a *floor*, a time before which no new window may
+begin.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """
 `coordlib members`: list, add, remove, replace and promote members.
 
-A *voter* counts towards the quorum, whereas a *learner* only receives the log. Replacing a member tells the cluster to
-accept it again with an empty disk. Every action ends by printing the members.
+Replacing a member tells the cluster to accept it again with an empty disk. Every action ends by printing the members.
 """
 
 from __future__ import annotations

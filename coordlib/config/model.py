@@ -1,9 +1,8 @@
 """
 The settings of members and clients, which are validated individually and against each other on creation.
 
-A *member* stores the replicated state and takes part in elections, whereas a *client* only sends requests to members.
-*Node* is the word for either. The cluster classes and the command line build a `MemberSettings` or a `ClientSettings`,
-and pass it to the node. Both contain a `Timing` and a `Tuning`.
+The cluster classes and the command line build a `MemberSettings` or a `ClientSettings`, and pass it to the node. Both
+contain a `Timing` and a `Tuning`.
 
 Times in this module are whole milliseconds, whereas the public constructors take seconds, as the standard library does.
 """
@@ -215,8 +214,6 @@ class Tuning:
     Settings that may differ between nodes: the leadership priority, and the sizes of queues, batches and snapshots.
 
     The default sizes suit all applications. Tests use small values in order to reach each limit.
-
-    Below, a *command* is a request that changes the replicated state, and a *query* is one that only reads it.
     """
 
     priority: int = 1
@@ -520,7 +517,7 @@ class MemberSettings:
         """
         Return the settings for this member's replica of shard `index` out of `count`.
 
-        Each *shard* of a cluster is a separate Raft group, with its own port and directory on every member.
+        Each shard has its own port and directory on every member.
 
         Raises:
             ConfigError: The shard's port is out of range, or is used by another member.
@@ -560,7 +557,7 @@ class MemberSettings:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientSettings:
     """
-    The configuration of a client, which is a node that neither votes nor stores the log.
+    The configuration of a client.
 
     A client needs the endpoint of at least one member, and discovers the other members from there.
     """

@@ -1,10 +1,6 @@
 """
 The base classes and helpers that the adapters for PostgreSQL, MariaDB, SQLite and the ORMs share.
 
-A *resource* is a database that can take part in transactions, and a *branch* is one transaction's work in it. In a
-two-phase commit, each branch first *prepares*, and is then *finished*, which means committed or rolled back.
-As in the XA standard, a *gtid* is the id of a transaction, and a *bqual* is the id of one of its branches.
-
 `coordlib.txn.branches` defines the interfaces, and this module adds what most implementations need.
 """
 

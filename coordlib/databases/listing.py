@@ -1,9 +1,9 @@
 """
 Listing prepared branches on the application's own connection, for example before a migration that they could block.
 
-A *branch* is one transaction's work in one database. Once prepared, it keeps its locks until it is committed or rolled
-back. Its name in the database encodes a short *tag* of its cluster, the id of its transaction (`gtid`) and an id of its
-own (`bqual`). Prepared transactions with any other kind of name belong to other programs, and are left out.
+A prepared branch keeps its locks until it is committed or rolled back. Its name in the database encodes a short *tag*
+of its cluster, its gtid and its bqual. Prepared transactions with any other kind of name belong to other programs, and
+are left out.
 
 `Resource.prepared` lists branches too. Unlike that method, this module needs no cluster, creates no table, and accepts
 a server whose settings are unfit for distributed transactions.

@@ -1,8 +1,8 @@
 """
 The queries with which coordlib locks rows before an application reads them, in order to prevent lost updates.
 
-This applies to the *locked tables*, which the application lists. `row_locks` finds the rows that a statement selects by
-key, and describes them as a `Lookup`: a table, and the possible values of each key column as fragments of SQL.
+This applies to the locked tables. `row_locks` finds the rows that a statement selects by key, and describes them as a
+`Lookup`: a table, and the possible values of each key column as fragments of SQL.
 
 A lock is taken by a query of its own, because FOR UPDATE cannot be added to an application's query that has aggregates
 or outer joins.

@@ -1,16 +1,14 @@
 """
 The base classes with which Django and SQLAlchemy take part in two-phase commit on their own connections.
 
-A *branch* is one transaction's work in one database. It first *votes*, by preparing or by reporting that it has only
-read, and is then committed or rolled back. An ORM's branch runs on the connection that the ORM would have used anyway,
-and begins when the ORM takes that connection. The SQL for all of this comes from an *adapter*, which is the PostgreSQL
-or MariaDB resource for the ORM's driver. So `OrmResource` forwards to an adapter, and `OrmBranch` to a branch of that
-adapter. The functions at the end of the module create the adapter and its connections.
+An ORM's branch runs on the connection that the ORM would have used anyway, and begins when the ORM takes that
+connection. The SQL for two-phase commit comes from an *adapter*, which is the PostgreSQL or MariaDB resource for the
+ORM's driver. So `OrmResource` forwards to an adapter, and `OrmBranch` to a branch of that adapter. The functions at the
+end of the module create the adapter and its connections.
 
-What `OrmBranch` adds is giving the connection back to the ORM at the right time. The *initiator*, which began the
-transaction, keeps the connection until the commit has finished, as it would without coordlib. A *callee*, which has
-joined another process's transaction, must serve other requests while it waits for the decision. It therefore gives the
-connection back when it votes.
+What `OrmBranch` adds is giving the connection back to the ORM at the right time. The initiator keeps the connection
+until the commit has finished, as it would without coordlib. A callee must serve other requests while it waits for the
+decision. It therefore gives the connection back when it votes.
 """
 
 from __future__ import annotations

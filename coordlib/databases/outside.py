@@ -14,8 +14,8 @@ the driver's connection. `CHANGES` stands for all three. The adapters then call 
 
 * `OutsideConnection.running` applies the rule above.
 * `note_statement` is for a statement inside the transaction, which could miss the writes of a second engine.
-* `beside_batch` applies a similar rule to a *projection*, which writes events to a database in batches, each of which
-  is one database transaction. A write on another connection would be repeated whenever its batch is retried.
+* `beside_batch` applies a similar rule to a projection, each of whose batches is one database transaction. A write on
+  another connection would be repeated whenever its batch is retried.
 """
 
 from __future__ import annotations

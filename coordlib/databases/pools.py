@@ -1,11 +1,10 @@
 """
-The connections that coordlib opens itself for a *resource*, which is a database that can take part in transactions.
+The connections that coordlib opens itself for a resource.
 
 `IdleConnections` keeps connections for reuse. `PooledResource` builds on it for a database server: it opens the
 connections, limits their number, and replaces those that are broken.
 
-A *branch* is one transaction's work in one resource. It is identified by the transaction's id, `gtid`, and its own
-name, `bqual`. Once it is *prepared*, it keeps its rows locked until it is *finished*, by a commit or a rollback.
+A prepared branch keeps its rows locked until it is finished.
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
 """
 Preventing lost updates in code that reads a row, changes it and saves it, by locking the row before it is read.
 
-The application lists the tables that need this protection, which are called *locked tables*. The protection applies in
-a *locking block*, which is an HTTP request that may write, or a `locking_rows` block. There, the Django and SQLAlchemy
-adapters pass each statement to `LockedTables.before_statement`. That method finds the statement's *lookups*, which are
-the rows that it selects by a primary or unique key, and locks them first. For example,
-`SELECT * FROM item WHERE id = 7` is preceded by a query like `SELECT ... FROM item WHERE id IN (7) FOR UPDATE`.
+This protection applies to the locked tables, in a locking block. There, the Django and SQLAlchemy adapters pass each
+statement to `LockedTables.before_statement`. That method finds the statement's *lookups*, which are the rows that it
+selects by a primary or unique key, and locks them first. For example, `SELECT * FROM item WHERE id = 7` is preceded by
+a query like `SELECT ... FROM item WHERE id IN (7) FOR UPDATE`.
 
 Invariant: in a locking block, a query that selects rows of a locked table by key starts only once its database
 transaction holds their locks. At READ COMMITTED it therefore sees their latest versions, which no other transaction

@@ -2,8 +2,8 @@
 The resource for SQLite databases, which uses the standard library's driver.
 
 SQLite has no two-phase commit, so it must be alone in its transaction. `SQLite` is the object that the application
-registers, and `SQLiteBranch` is one transaction's work in the database, which is called a *branch*. Each branch borrows
-one of the resource's own connections. See `sqlite_connection` for what the application may do with it.
+registers, and `SQLiteBranch` is a transaction's branch in the database. Each branch borrows one of the resource's own
+connections. See `sqlite_connection` for what the application may do with it.
 """
 
 from __future__ import annotations

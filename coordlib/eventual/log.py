@@ -1,12 +1,11 @@
 """
 A replica's change log, which lists its keys in the order of their last change.
 
-A *replica* is one process's copy of the eventual maps. Each change to it appends a *row* with the next number, and
-drops the key's previous row. Another replica remembers the last number that it has received, and asks for the rows
-after it. For example, after changes to the keys a, b and a, the log has the rows (2, b) and (3, a).
+Each change to a replica appends a *row* with the next number, and drops the key's previous row. Another replica
+remembers the last number that it has received, and asks for the rows after it. For example, after changes to the keys
+a, b and a, the log has the rows (2, b) and (3, a).
 
-A *run* is one lifetime of a process, and is identified by a random number. Row numbers only have a meaning together
-with the run that assigned them.
+Row numbers only have a meaning together with the run that assigned them.
 
 The rows are kept in *segments* of limited size, so that the space of dropped rows can be freed in short steps.
 """

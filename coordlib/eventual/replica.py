@@ -1,15 +1,14 @@
 """
 A process's local copy of the eventual maps, which serves all of its reads and writes.
 
-`coordlib.api.maps.eventual` reads and writes this *replica* for the application, and `coordlib.node.gossip` exchanges
+`coordlib.api.maps.eventual` reads and writes this replica for the application, and `coordlib.node.gossip` exchanges
 its changes with other replicas. The replica numbers its changes consecutively. Another replica requests all changes
-after the last number that it has received, and merges them. Only the latest change of each key is kept, as a *row* of
+after the last number that it has received, and merges them. Only the latest change of each key is kept, as a row of
 the `ChangeLog`, so a replica that was offline receives each key once.
 
-A map's *strategy* decides how concurrent writes are merged (see `strategies`). A *map id* is one byte for the strategy,
-followed by the map's name. The *state* of a key is a byte string that holds its value, together with what the strategy
-needs, such as the *stamp* of the write: its time and its writer. A key is *live* if its state holds a value. The state
-of a deleted or expired key is a *tombstone*. A map's `entries` hold each key's state and the number of its last change.
+A map's strategy decides how concurrent writes are merged (see `strategies`). A *map id* is one byte for the strategy,
+followed by the map's name. Besides the value, a key's state holds what the strategy needs, such as the *stamp* of the
+write: its time and its writer. A map's `entries` hold each key's state and the number of its last change.
 """
 
 from __future__ import annotations
@@ -68,11 +67,10 @@ class Replica:
     """
     The local copy of all eventual maps. Any thread may write to it, and reads go directly to each map's `Contents`.
 
-    A *member*, which is a server of the cluster, has all maps. A *client* has only those that it has opened, and
-    exchanges changes with one member.
+    A member has all maps. A client has only those that it has opened, and exchanges changes with one member.
 
     Args:
-        run: A random number that identifies this *run*, which is one lifetime of the process.
+        run: A random number that identifies this run of the process.
         size_bytes_max: The memory limit for live keys. Including deletions, the replica may use twice this amount.
         lock: The lock that is held during each change. It must be reentrant, because a signal handler may write.
 
@@ -329,7 +327,7 @@ class Replica:
         """
         Finish a resync by deleting the live keys that the peer did not send and that were written before `before_ms`.
 
-        A replica *resyncs* if it was out of touch for so long that it may have missed a deletion whose tombstone has
+        A replica resyncs if it was out of touch for so long that it may have missed a deletion whose tombstone has
         since been forgotten. It merges everything that a peer has, and then calls this method.
 
         Args:

@@ -1,13 +1,13 @@
 """
 The thread-safe minter, which generates ("mints") unique ids without asking the cluster for each one.
 
-An id consists of a time *unit*, a sequence number and a worker number. The cluster grants each process a *window*,
-which is a range of units in which only this process may use a certain worker number. `coordlib.api.id_windows` obtains
-the windows, passes them to the minter, and *renews* a window by having the cluster extend it before it ends.
+An id consists of a time unit, a sequence number and a worker number. The cluster grants each process a window, which is
+a range of units in which only this process may use a certain worker number. `coordlib.api.id_windows` obtains the
+windows, passes them to the minter, and *renews* a window by having the cluster extend it before it ends.
 
-The minter counts in *ticks*. A tick is an id without its worker number: with 12 sequence bits, tick 4096 is the first
-id of unit 1. Ticks are reserved in ascending order, so ids never repeat. For speed, `mint` takes its ids from a
-*chunk*, which is an iterator over the ids of up to 256 reserved ticks.
+The minter counts in ticks (see `block`). With 12 sequence bits, tick 4096 is the first id of unit 1. Ticks are reserved
+in ascending order, so ids never repeat. For speed, `mint` takes its ids from a *chunk*, which is an iterator over the
+ids of up to 256 reserved ticks.
 
 ::
 

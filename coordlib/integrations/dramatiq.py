@@ -3,7 +3,7 @@ Holding back Dramatiq's messages until the transaction that sends them has commi
 
 Otherwise, a worker could run a task before the transaction's rows are visible, or even if it aborts.
 `coordlib.defer_until_commit("dramatiq")` installs the patches in this module. A message that is sent in a transaction
-is then *deferred*: it is *published* to the broker after the commit, and dropped after an abort.
+is then deferred: it is published to the broker after the commit, and dropped after an abort.
 
 The broker's middleware still runs when the application sends the message, because it may reject the message, or add
 values of the current request to it, such as the tenant. It is skipped when we publish the message, so that it does not

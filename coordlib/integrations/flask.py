@@ -3,10 +3,9 @@ The patches of Flask, which solve two problems.
 
 * Flask turns the exception of a view into a response, so a transaction around the request would not notice the failure.
   We report the exception to the transaction first. See `coordlib.integrations.views`.
-* A *joined* request, which runs in the transaction of the process that sent it, finishes before that transaction does.
-  Its *hooks*, the functions that it has passed to `on_commit` and `on_abort`, therefore run when `current_app` and `g`
-  no longer work. We give each hook a new application context. Its `g` has the values that the application has
-  *declared*, by listing their names in the `flask_g` argument of `WSGIMiddleware`.
+* A joined request finishes before its transaction does. Its `on_commit` and `on_abort` hooks therefore run when
+  `current_app` and `g` no longer work. We give each hook a new application context. Its `g` has the values that the
+  application has *declared*, by listing their names in the `flask_g` argument of `WSGIMiddleware`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """
 Holding back huey's tasks until the transaction that sends them commits. `coordlib.defer_until_commit` installs this.
 
-Such a task is *deferred*: it is written to huey's storage after the commit, and dropped after an abort. huey still
+Such a task is deferred: it is written to huey's storage after the commit, and dropped after an abort. huey still
 serialises it when the application sends it. The storage sees nothing but bytes, so one patch notes which task is being
 sent, and another defers the write.
 

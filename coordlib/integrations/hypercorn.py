@@ -1,9 +1,9 @@
 """
 Letting a Hypercorn worker wait for the transactions that it has joined before it stops.
 
-A worker *joins* a transaction by serving a request as part of the sender's transaction. It learns the outcome only
-after it has responded, and then runs the request's `on_commit` or `on_abort` hooks. Hypercorn kills its remaining
-workers with SIGTERM as soon as the first one has stopped, which would lose those hooks. So we handle that signal.
+A worker that serves a joined request learns the outcome only after it has responded, and then runs the request's
+`on_commit` or `on_abort` hooks. Hypercorn kills its remaining workers with SIGTERM as soon as the first one has
+stopped, which would lose those hooks. So we handle that signal.
 """
 
 from __future__ import annotations

@@ -7,8 +7,8 @@ application makes a *choice* about that for each library:
 * With `coordlib.defer_until_commit`, the library's tasks are *deferred*, which means that they wait for the commit.
 * With `coordlib.independent`, it marks a queue or a class of queues, whose tasks are then sent at once on purpose.
 
-This module records those choices, and the adapters ask `should_defer` about each task. It also warns if a process
-*joins* transactions, by serving calls inside the transactions of other processes, without having made a choice.
+This module records those choices, and the adapters ask `should_defer` about each task. It also warns if a process joins
+other processes' transactions without having made a choice.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ application's `receive()` and `send()` (https://github.com/python/cpython/issues
 inherited transaction from one that an outer middleware has begun, so we clear the context as each request starts.
 
 **Shutdown.** After a SIGTERM, uvicorn finishes its requests and then raises the signal again. That kills the process
-without running its exit handlers. But a request may have *joined* the transaction of its sender, whose outcome arrives
+without running its exit handlers. But a request may have joined the transaction of its sender, whose outcome arrives
 only after the response, and its `on_commit` hooks would be lost. So we wait for such outcomes in `Server.shutdown`.
 """
 

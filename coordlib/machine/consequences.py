@@ -4,9 +4,7 @@ The results of applying a command: its reply, and its *consequences*, on which t
 For example, releasing a lock may grant it to a waiting client, which has to be told. The state machine performs no I/O,
 so it only returns these records from `Machine.apply`.
 
-A *session* is the cluster's record that a client is alive. A *sequence* is the number of a request within it. An
-*acquisition* is one request for a lock, so `session` and `sequence` identify it. `token` is the fencing token that it
-was granted.
+An acquisition is identified by `session` and `sequence`. `token` is the fencing token that it was granted.
 """
 
 from __future__ import annotations

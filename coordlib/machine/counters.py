@@ -1,7 +1,7 @@
 """
 Named, signed 64-bit counters. Every counter starts at 0, and counters that are 0 are not stored.
 
-A counter is changed either by a command of its own, or by a *write* within a transaction. Both describe their effect as
+A counter is changed either by a command of its own, or by a write within a transaction. Both describe their effect as
 `changes`, a mapping from each counter's name to its new value. `growth` checks the changes against the limits, and
 `change` applies them. `coordlib.machine.commands` explains the decorators, whose numbers identify the methods in the
 log and in requests.

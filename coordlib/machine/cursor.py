@@ -1,8 +1,8 @@
 """
 The state that a member keeps during a scan of a map, so that every page comes from the same revision.
 
-A client reads a large map with one request per page, and the map may change between them. A *revision* is the log index
-of a change, and so names one state of the map. `Maps` asks `MapCursors.as_of` for that state on every request.
+A client reads a large map with one request per page, and the map may change between them. A revision names one state of
+the map. `Maps` asks `MapCursors.as_of` for that state on every request.
 
 A *cursor* holds a copy-on-write view of the map. If the map has changed since the wanted revision, the cursor also
 *rewinds* that view, by undoing the later changes in the map's history. It undoes one batch per request, so that the

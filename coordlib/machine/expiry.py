@@ -1,8 +1,7 @@
 """
 An index of the keys in maps that have a limited lifetime, with which `Maps` finds the keys that it has to delete.
 
-A key with a TTL expires at a deadline. An *ephemeral* key is deleted when the session of the client that wrote it ends.
-A key can have both limits.
+A key with a TTL expires at a deadline. An ephemeral key is deleted when its session ends. A key can have both limits.
 
 The index identifies a key by its *place*, which is the length of the map's name, the name and the key, joined together.
 One table holds the expiry of each place. A second table has no values, and only serves to list the places in order. It

@@ -1,7 +1,7 @@
 """
 The change history of a map, oldest first. It feeds watches and client-side copies, and serves reads at old revisions.
 
-The *revision* of a change is the log index of its command, so the changes of one command share a revision.
+The changes of one command share a revision.
 
 An old change leaves in two steps. First it is *dropped* from the replicated state, at the same log entry on every
 member. It may then stay in this member's *overflow*, where a slow watch can still read it, until it is *freed* from

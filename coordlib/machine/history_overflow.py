@@ -1,13 +1,12 @@
 """
-The *overflow* of the maps' histories: recent changes that a member keeps for its readers after they have been dropped.
+The overflow of the maps' histories: recent changes that a member keeps for its readers after they have been dropped.
 
-A map's *history* lists its past changes, from which watches are served. The histories are replicated, and those of all
-maps share one size limit. When it is reached, old changes are *dropped* until each map is left with an equal share,
-which can be smaller than a single write. Without the overflow, such a write would drop its own changes before any watch
-could fetch them.
+The maps' histories are replicated, and share one size limit. When it is reached, old changes are dropped until each map
+is left with an equal share, which can be smaller than a single write. Without the overflow, such a write would drop its
+own changes before any watch could fetch them.
 
 Each `History` stores its own overflow. This module bounds their total size and their age, by choosing the changes to
-*free*, which removes them from memory. `MapHistories` calls it.
+free. `MapHistories` calls it.
 
 Invariant: only queries read the overflow. It affects neither commands nor snapshots, so it may differ between members.
 See docs/internals/adr/0076-the-history-overflows-locally.md.

@@ -1,9 +1,8 @@
 """
 The workers of an id generator: the record of each one, those that are excluded, and an index of when each is free.
 
-A *worker* is a number that is part of each id. A process takes a *lease* on a worker, and may then mint ids whose times
-are within the lease's *window*. The *date* is the cluster's wall-clock time. The module `ids` decides which worker to
-lease. All times here are in the units of the generator's layout.
+A process takes a lease on a worker, and may then mint ids whose times are within the lease's window. The module `ids`
+decides which worker to lease. All times here are in the units of the generator's layout.
 """
 
 from collections.abc import Iterable, Sequence

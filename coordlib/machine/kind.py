@@ -1,17 +1,8 @@
 """
 The base class for each kind of replicated state, and the context that the state machine provides to it.
 
-A *kind* is one part of the state, such as the locks or the maps. It is a module with one subclass of `Kind`, plus an
-entry in `machine.machine.KINDS`. Kinds do not import each other. Anything that one needs from another is available
-through the `Context`.
-
-These terms are used below:
-
-* A *command* changes the state, and every member applies it from the log. A *query* only reads one member's state.
-* A *revision* is a log index. A *position* is the number of an event among the events of all streams.
-* The *elapsed time* is the cluster's monotonic clock, which is recorded in the log. The *date* is its wall-clock time.
-* A *session* is the cluster's record that a client is alive. A *sequence* is the number of a request within it.
-* A *gtid* is the id of a transaction, and a *branch* is that transaction's work in one database.
+Each kind is a module with one subclass of `Kind`, plus an entry in `machine.machine.KINDS`. Kinds do not import each
+other. Anything that one needs from another is available through the `Context`.
 """
 
 from __future__ import annotations

@@ -6,17 +6,6 @@ argument that is too large in itself, and `exceeded` the error for a request tha
 
 Because limits affect the outcome of commands, they are themselves part of the state: they are set when the cluster
 forms and stored in every snapshot. Only the size of the history can be changed later, with `Maps.limit_history`.
-
-The limits use these terms:
-
-* A *session* is the cluster's record that a client is alive. It stores the reply to each request until the client
-  acknowledges that reply, and its *ephemeral* keys are deleted when it ends.
-* An *acquisition* is a request for a lock, which either holds the lock or is queued for it.
-* An id generator has numbered *workers*. A process leases a worker for a *window* of time, and mints ids within it.
-* A transaction's *participants* are the databases and services that take part in it, and its work in each is a
-  *branch*. A participant is *pending* until it has carried out the decision. The *conditions* must hold at the commit,
-  and the *guards* name the locks that must still be held then.
-* A map's *history* is the list of its recent changes, which serves watches and reads of the past.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """
 The records of one acquisition and of one lock, from which `locks` builds its state.
 
-An *acquisition* is one request for one or more locks. It is first a waiter, unless its locks are free, and then a
-holder. A lock lists the acquisitions that hold it and those that wait for it.
+An acquisition is first a waiter, unless its locks are free, and then a holder. A lock lists the acquisitions that hold
+it and those that wait for it.
 """
 
 from collections import OrderedDict
@@ -35,12 +35,12 @@ class AcquisitionRecord:
     """
     A request for one or more locks, either waiting or granted. Only `Locks` may modify it.
 
-    An acquisition *ends* when it is released or its session ends. Its record is normally removed then, but in two cases
+    An acquisition ends when it is released or its session ends. Its record is normally removed then, but in two cases
     it remains among the holders and still blocks others:
 
     * "delayed": It asked for a lock delay, and its session expired. Its process may still be running, so the lock stays
       blocked for the duration of the delay.
-    * "finishing": It is *pinned* by a prepared transaction that it guards, until the databases have carried out the
+    * "finishing": It is pinned by a prepared transaction that it guards, until the databases have carried out the
       decision (see `Locks.pin`).
     """
 

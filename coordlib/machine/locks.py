@@ -1,10 +1,10 @@
 """
 The replicated state of all kinds of lock: their holders, their waiters, and the fencing token of every grant.
 
-An *acquisition* is one `acquire` or `claim` command. It is identified by the client's *session* and the command's
-*sequence* (its number within that session). An acquisition either holds its locks or is waiting for them. Two
-acquisitions from the same session exclude each other like any others. A lock exists only while it has a holder or a
-waiter. `lock_records` has the records of an acquisition and of a lock.
+An acquisition is one `acquire` or `claim` command. It is identified by the client's session and the command's sequence.
+An acquisition either holds its locks or is waiting for them. Two acquisitions from the same session exclude each other
+like any others. A lock exists only while it has a holder or a waiter. `lock_records` has the records of an acquisition
+and of a lock.
 
 A single rule implements every kind of lock. Each acquisition states how many holders it permits, including itself: 1
 for a lock or a writer, n for a semaphore, and `SHARED` for a reader. It is granted when it is the first waiter for each
@@ -14,7 +14,7 @@ block each other in a cycle.
 An acquisition *ends* when it is released or its session ends. In two cases it still blocks others after that:
 
 * It asked for a *lock delay*, a grace period after its session expires, because its process may still be running.
-* It is *pinned* by a prepared transaction that relied on the lock, until the databases have committed or rolled back.
+* It is pinned by a prepared transaction that relied on the lock, until the databases have committed or rolled back.
 
 Invariants:
 
@@ -460,9 +460,9 @@ class Locks(Kind):
 
     # --- guards and pins, which other kinds use through the context ---------------------------------------
     #
-    # A command or a transaction can name locks as its *guards*, which must be held for it to take effect. A
-    # transaction's work in each database is a *branch*. A prepared branch *pins* the guards until the database has
-    # carried out the decision, because the next holder would otherwise read stale rows.
+    # A command or a transaction can name locks as its guards, which must be held for it to take effect. A prepared
+    # branch pins the guards until the database has carried out the decision, because the next holder would otherwise
+    # read stale rows.
 
     def check_guard(self, lock: bytes, token: int) -> AcquisitionRecord:
         """

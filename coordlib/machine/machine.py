@@ -1,13 +1,12 @@
 """
 The replicated state machine, which applies the commands in the log identically on every member.
 
-A *command* changes the state and goes through the log, while a *query* only reads it. Applying a command produces a
-reply for the client, and *consequences*, such as "this lock was granted", for the node to act on. The state is divided
-into *kinds*, such as locks and maps, which `KINDS` lists. `Machine` passes each command or query to the kind that
+Applying a command produces a reply for the client, and consequences, such as "this lock was granted", for the node to
+act on. `KINDS` lists the kinds into which the state is divided. `Machine` passes each command or query to the kind that
 declares it. The kinds share a `Context`, which holds the limits and describes the command that is being applied.
 
-The machine has no clock, uses no randomness and performs no I/O. Each log entry carries the leader's *elapsed time*, a
-clock that never goes backwards, so the result of an entry depends only on the entries before it.
+The machine has no clock, uses no randomness and performs no I/O. Each log entry carries the leader's elapsed time,
+which never goes backwards, so the result of an entry depends only on the entries before it.
 
 A command is fully validated before it is appended (`check`), and again before it changes anything (`apply`). An invalid
 command produces an error reply, which is the same on every member. It never raises an exception, because an entry that
@@ -260,9 +259,9 @@ class Machine:
 
     # --- applying -----------------------------------------------------------------------------------------
     #
-    # A client sends commands within its *session*. Each has a number, its *sequence*, and says that the replies to all
-    # sequences below `acknowledged` have arrived. Until then a reply is stored, so that a retry is answered without
-    # being executed again. That makes error messages part of the persistent state too.
+    # Each command has a sequence, and says that the replies to all of its session's sequences below `acknowledged` have
+    # arrived. Until then a reply is stored, so that a retry is answered without being executed again. That makes error
+    # messages part of the persistent state too.
 
     def apply(self, index: int, data: bytes) -> Applied:
         """
@@ -471,8 +470,8 @@ class Machine:
         """
         Free a batch of discarded table data, and close idle or oversized cursors. Return True if more remains.
 
-        Call this between iterations of the node's loop. A table consists of small dicts, called *leaves*. Freeing a
-        large table at once would pause the node, whereas freeing 32 leaves takes a millisecond or two.
+        Call this between iterations of the node's loop. Freeing a large table at once would pause the node, whereas
+        freeing 32 of its leaves takes a millisecond or two.
         """
         self.close_cursors(self.elapsed_ms - CURSOR_IDLE_MS_MAX)
         return self._reclaimer.free(leaves)

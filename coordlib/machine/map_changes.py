@@ -1,8 +1,8 @@
 """
 The members' side of a watch: finding the changes to maps after a revision, and waking the queries that wait.
 
-A client watches maps by repeating the query `Maps.changes`, which asks for the changes after a *revision* (log index)
-and waits if there are none yet. `find` reads those changes from each map's *history*, the list of its recent changes.
+A client watches maps by repeating the query `Maps.changes`, which asks for the changes after a revision and waits if
+there are none yet. `find` reads those changes from each map's history.
 
 A member may have thousands of waiting queries, and must not run them all again after every write. So each query names
 the *topics* that it is interested in (`topics`), and each write is announced under its own topics in `Context.news`

@@ -1,16 +1,16 @@
 """
 The histories of all maps, and the rules that keep them within their limits. `Maps` owns the only instance.
 
-A map's *history* (a `History`) lists its recent changes, each with its *revision* (log index). Watches and reads of the
-past use it, and so does a commit that checks whether a range of keys has changed. Each history has its own limits on
-the number and age of its changes, and all histories together share one size limit. The rules for dropping changes
-decide whether transactions conflict, so every version of coordlib must apply the same ones.
+Watches and reads of the past use a map's `History`, and so does a commit that checks whether a range of keys has
+changed. Each history has its own limits on the number and age of its changes, and all histories together share one size
+limit. The rules for dropping changes decide whether transactions conflict, so every version of coordlib must apply the
+same ones.
 
 Data leaves in three ways:
 
-* A change is *dropped* from the replicated history, at the same log entry on every member. Commands no longer see it.
-* A change that was dropped because of the shared size limit may stay for a while in this member's *overflow*, so that
-  watches can still fetch it. Only queries read the overflow. A change is *freed* when it leaves the overflow too.
+* A change is dropped from the replicated history, at the same log entry on every member. Commands no longer see it.
+* A change that was dropped because of the shared size limit may stay for a while in this member's overflow, so that
+  watches can still fetch it. Only queries read the overflow. A change is freed when it leaves the overflow too.
 * A whole history is *forgotten*. That can only happen to a *defunct* history, whose map has neither keys nor custom
   limits.
 

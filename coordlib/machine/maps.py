@@ -1,16 +1,16 @@
 """
 The replicated state behind `cluster.map()`: named maps from bytes to bytes, and the commands and queries that use them.
 
-Each method of a Python mapping corresponds to a single command, and is therefore atomic. The *revision* of a change is
-the log index of its command. A command's reply ends with the revision at which its effect can be read.
+Each method of a Python mapping corresponds to a single command, and is therefore atomic. A command's reply ends with
+the revision at which its effect can be read.
 
 A map stores a *record* for each key, which is a header with the key's revisions, followed by the value. Values are
 compared as bytes. A map exists only while it has a key. Three things are kept beside the maps:
 
-* A map's *history* lists its recent changes, and can outlive the map (`map_histories`). It serves watches
-  (`map_changes`), reads at past revisions, and the check that a range that a transaction has read is unchanged.
+* A map's history can outlive the map (`map_histories`). It serves watches (`map_changes`), reads at past revisions, and
+  the check that a range that a transaction has read is unchanged.
 * A key may have an *expiry*: a deadline, or a session whose end deletes the key (`expiry`).
-* A *cursor* keeps a map as it was at one revision while a client reads it page by page (`cursor`).
+* A cursor keeps a map as it was at one revision while a client reads it page by page (`cursor`).
 
 `RESERVED_MAPS` are the maps behind coordlib's own primitives, such as elections. Each is guaranteed some space, its
 *reserve*, so that those primitives keep working when the application has filled the state.
@@ -708,7 +708,7 @@ class Maps(Kind):
         Read one page of the items with start <= key < stop, in key order.
 
         The first request gives either no revision or a past one. Later requests give the revision from the first reply,
-        and start after the last key received. To read a past revision, a cursor *rewinds* a copy of the map by undoing
+        and start after the last key received. To read a past revision, a cursor rewinds a copy of the map by undoing
         the changes in its history. That can take several requests, each of which gets an empty page that says that more
         follow.
 

@@ -1,9 +1,8 @@
 """
 The replicated list of the cluster's members, their disks, and the changes to the membership that have been requested.
 
-A *voter* takes part in Raft's elections and majorities, while a *learner* only receives the log. The Raft
-*configuration* says who currently is which, and can only be changed in steps. So each member's record has both its
-current `role` and the `goal` that was requested.
+Raft's configuration says who currently is a voter or a learner, and can only be changed in steps. So each member's
+record has both its current `role` and the `goal` that was requested.
 
 An operator's `request` only records what is wanted. The leader then changes the Raft configuration step by step, and
 reports each committed step with `settle`, which updates the roles:
@@ -146,8 +145,8 @@ class MemberRegistry(Kind):
         """
         Set the offset between the cluster's elapsed time and the wall-clock date.
 
-        *Elapsed time* is the cluster's own clock, which never jumps, and the date is that time plus the offset. Every
-        command carries the elapsed time, so the leader also logs this one when it only needs to record that time.
+        The date is the elapsed time plus the offset. Every command carries the elapsed time, so the leader also logs
+        this one when it only needs to record that time.
         """
         self.context.date_offset_ms = date_offset_ms
         return ()

@@ -3,8 +3,8 @@ Compact storage for the outcomes of finished transactions, which `transactions` 
 
 A transaction is finished when it has been decided, and no database or service still has to carry out the decision. A
 cluster remembers millions of these, so a *ledger* packs each into a record of 24 bytes, and keeps the records sorted by
-*gtid*, the transaction's id. A gtid begins with the time of its creation, so records arrive nearly in order, and the
-oldest are removed from the front. A record is big-endian:
+gtid. A gtid begins with the time of its creation, so records arrive nearly in order, and the oldest are removed from
+the front. A record is big-endian:
 
 =======  ==========================================================
 size     field
@@ -14,8 +14,6 @@ size     field
 13 bits  1 + index of the condition that failed, or 0 if none did
 3 bits   code for the outcome, which `transactions` defines
 =======  ==========================================================
-
-A *condition* is one of the checks that a transaction asked for at its commit, such as "this key is unchanged".
 
 Records are stored in *blocks*, which are immutable bytes and are replaced rather than modified. A snapshot can
 therefore keep a *view* of the old blocks while the ledger continues to change. The division of records into blocks

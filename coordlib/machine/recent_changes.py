@@ -2,8 +2,7 @@
 A bounded list of what has changed recently, which lets a transaction check cheaply that its reads are still valid.
 
 A transaction with many reads would otherwise have to send all of them to be checked, again and again. Instead it asks,
-with the query `Transactions.changes`, what has changed after a given *revision* (log index), and compares the answer
-with its reads.
+with the query `Transactions.changes`, what has changed after a given revision, and compares the answer with its reads.
 
 A change is identified by its *subject*, which is the query that a transaction would use to read the changed item, as a
 tuple of the query's number and arguments. For example, the subject of a write to a map is

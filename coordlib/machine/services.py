@@ -1,10 +1,9 @@
 """
 The service registry, which records the sessions that host each service.
 
-A *service* is a named object whose methods other applications can call, and a *host* is a process that offers it.
-A host is identified by its *session*, the cluster's record that it is alive. Callers look up the hosts here, and
-address their calls to a host's session. A registration is removed when its session ends, so a dead host does not stay
-listed.
+A *service* is a named object whose methods other applications can call, and a *host* is a process that offers it. A
+host is identified by its session. Callers look up the hosts here, and address their calls to a host's session. A
+registration is removed when its session ends, so a dead host does not stay listed.
 """
 
 import struct

@@ -1,11 +1,11 @@
 """
 The live sessions, and the stored replies that make it safe for a client to repeat a request.
 
-A *session* is the cluster's record that a client is alive. When it is closed, or expires after its time to live (TTL)
-without a sign of life, everything that it holds is released. Its id is the log index of the command that opened it.
+When a session is closed or expires, everything that it holds is released. Its id is the log index of the command that
+opened it.
 
 A client that gets no reply sends its request again, and the request must not be executed twice. So a session numbers
-its requests with a *sequence*, starting at 1. Each reply is stored, and is sent again if the request is repeated.
+its requests with a sequence, starting at 1. Each reply is stored, and is sent again if the request is repeated.
 
 To let old replies be dropped, each request also carries the number `acknowledged`, which says that the client has the
 replies to all lower sequences. The session's *mark* is the highest such number that has been applied. A request below

@@ -31,7 +31,7 @@ BLOCK_BYTES_MAX = 64 * 1024 * 1024  # far larger than any record, but still safe
 _BLOCKS_MAX = 64  # the most blocks that one call to `next` produces, however small they are
 
 KindView: TypeAlias = tuple[bytes, Sequence[tuple[Any, TableView | LedgerView | HistoryView]]]
-"""A frozen view of one *kind*, a part of the state such as the locks: its encoded KIND block, and its named tables."""
+"""A frozen view of one kind: its encoded KIND block, and its named tables."""
 
 
 class Block(IntEnum):

@@ -65,8 +65,8 @@ def id_of(event: EventFields) -> bytes:
 
 # --- stored events ----------------------------------------------------------------------------------------
 
-# A stored event consists of a header, a trail, the stream's name, the type, the metadata and the data. The *trail* has
-# the positions of some earlier events of the stream, one of 8 bytes for each of its *levels* (see `stream_trails`).
+# A stored event consists of a header, a trail, the stream's name, the type, the metadata and the data. The trail has
+# the positions of some earlier events of the stream, one of 8 bytes for each of its levels (see `stream_trails`).
 # The header has these fields:
 #   Q position, Q version, Q date in ms, 16s id,
 #   H size of the stream's name, H size of the type, I size of the metadata, B number of levels

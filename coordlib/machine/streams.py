@@ -1,14 +1,14 @@
 """
 The replicated state of append-only event streams, and the commands and queries that append and read their events.
 
-Each event has a *version*, which numbers the events of its own stream, and a *position*, which numbers the events of
-all streams. Both start at 1 and are never reset, even when a stream is deleted or old events are dropped.
+The versions and positions of events start at 1 and are never reset, even when a stream is deleted or old events are
+dropped.
 
 The events themselves are not part of the state. A command emits them as a consequence (`EventsAppended`), and the
 member stores them in files, from which queries read them (`Context.events`). For each stream, memory therefore holds
-only its version and its *trail*. For a deleted stream it holds the last version, and queries hide all events up to it.
+only its version and its trail. For a deleted stream it holds the last version, and queries hide all events up to it.
 
-A trail is a backward skip list (see `stream_trails`). Each of its *levels* is a position of 8 bytes. Level 0 points to
+A trail is a backward skip list (see `stream_trails`). Each of its levels is a position of 8 bytes. Level 0 points to
 the stream's last event, level 1 to the last event whose version is a multiple of 32, level 2 of 1024, and so on. Each
 stored event carries the trail that its stream had just before it. A *place* is a version together with its trail.
 

@@ -1,7 +1,5 @@
 """
 The replies to the commands and queries in `transactions`. The fields are sent in this order, which must not change.
-
-A *gtid* is the id of a transaction. A *branch* is its work in one database or service, and is named by a *bqual*.
 """
 
 from collections.abc import Sequence

@@ -1,14 +1,13 @@
 """
 The replicated record of whether each transaction has committed or aborted, on which two-phase commit relies.
 
-The process that began a transaction, its *initiator*, sends `decide`. That commits the transaction if everything that
-it depends on still holds, and aborts it otherwise. A process that needs to know the outcome, for example because the
-initiator has died, sends `resolve`, which aborts the transaction if it is still undecided. The first of these commands
-sets the outcome permanently, and any later one receives that outcome.
+A transaction's initiator sends `decide`. That commits the transaction if everything that it depends on still holds, and
+aborts it otherwise. A process that needs to know the outcome, for example because the initiator has died, sends
+`resolve`, which aborts the transaction if it is still undecided. The first of these commands sets the outcome
+permanently, and any later one receives that outcome.
 
-A transaction is identified by its *gtid*. Its work in one database or service (a *participant*) is a *branch*, which is
-named by a *bqual*, XA's "branch qualifier". A commit lists the branches that have prepared, and each of them is
-*pending* until `forget` reports that it has carried out the decision.
+A commit lists the branches that have prepared, and each of them is pending until `forget` reports that it has carried
+out the decision.
 
 Storage is bounded, so old records are dropped. `_outcome_of` has the rules for a gtid without a record.
 
@@ -140,7 +139,7 @@ def _check_branch(value: Any, _limits: Limits) -> None:
 # string names the field of `Limits` that bounds the number of items.
 Branch: TypeAlias = Annotated[bytes, _check_branch]  # a bqual, which is what every argument called `branch` holds
 Participants: TypeAlias = Annotated[Sequence[tuple[Text, Text, Branch]], "tx_participants_max"]
-# A *guard* is the name of a lock and a fencing token. It holds if a current holder of that lock has the token.
+# A guard is the name of a lock and a fencing token. It holds if a current holder of that lock has the token.
 Guards: TypeAlias = Annotated[Sequence[tuple[Name, Uint]], "tx_conditions_max"]
 # A condition or a write is `(number, *arguments)`, where the number names a method of another `Kind`, such as the maps.
 Conditions: TypeAlias = Annotated[Sequence[ConditionPart], "tx_conditions_max"]
@@ -171,7 +170,7 @@ class Transactions(Kind):
 
         # None of these times ever goes backwards.
         self.offset_ms = 0  # see `now_ms`
-        self.horizon_ms = 0  # the *horizon*: the records of commits that were minted before it may have been dropped
+        self.horizon_ms = 0  # the horizon: the records of commits that were minted before it may have been dropped
         self.close_ms = 0  # the *closing time*: an unrecorded gtid that was minted before it can no longer commit
 
         # These indexes are derived from the tables.
@@ -382,8 +381,8 @@ class Transactions(Kind):
         """
         Advance transaction time to `time_ms`, but to no more than `LEAD_MS_MAX` ahead of the date.
 
-        The *date* is the cluster's wall-clock time. A time beyond the limit is capped rather than rejected, because it
-        may come from another shard whose date differs a little.
+        A time beyond the limit is capped rather than rejected, because it may come from another shard whose date
+        differs a little.
 
         Raises:
             UsageError: The time is later than transaction time, and more than twice `LEAD_MS_MAX` ahead of the date, so
@@ -418,9 +417,9 @@ class Transactions(Kind):
         """
         Run a query on behalf of a transaction, and list what has changed after the revision `since`.
 
-        Reply with the subjects of the changes, and then the query's results. A *subject* is the query with which a
-        transaction reads the changed item, so the caller can compare the subjects with its own earlier reads. They are
-        None if there are more than `limit`, or if this member cannot list them all.
+        Reply with the subjects of the changes, and then the query's results. The caller can compare the subjects with
+        its own earlier reads (see `recent_changes`). The subjects are None if there are more than `limit`, or if this
+        member cannot list them all.
         """
         return self.context.recent_changes.after(since, limit), *self._answer(question)
 

@@ -30,7 +30,7 @@ class MonitoredNode(Protocol):
 
     @property
     def shards(self) -> Sequence[MonitoredNode]:
-        """The node of each shard (Raft group)."""
+        """The node of each shard."""
 
     def is_alive(self) -> bool:
         """Return False if the node is closed, or has failed in a way that requires a process restart."""

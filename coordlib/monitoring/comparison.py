@@ -1,8 +1,8 @@
 """
 Compares the members' states at one log index, for `coordlib doctor --state`. This module performs no I/O.
 
-Each member is asked for a *digest*, which is a hash of its state at that index (see `node.member.digests`). It can only
-provide one if the query arrives before it has applied any later entry, so finding an index may take several attempts:
+Each member is asked for a digest of its state at that index (see `node.member.digests`). It can only provide one if the
+query arrives before it has applied any later entry, so finding an index may take several attempts:
 
 1. The first attempt uses the latest applied index, which works if the log is idle.
 2. If a member has already passed the index, the next attempt aims ahead, by twice the distance that the log has moved.
@@ -40,7 +40,7 @@ _REASONS: Final = {
 
 class StateComparison:
     """
-    A comparison of the members' states in one shard (Raft group).
+    A comparison of the members' states in one shard.
 
     The caller, `MonitoringClient.compare_states`, works in rounds. It asks the members in `pending` for their digests
     at `index`, and passes the replies to `receive`. Once `pending` is empty, `groups` has the result.

@@ -46,7 +46,7 @@ class GroupProgress(NamedTuple):
 
 
 Ask: TypeAlias = Callable[[bytes], Any]
-"""A function that sends an encoded query to one shard (Raft group), and returns the fields of the reply."""
+"""A function that sends an encoded query to one shard, and returns the fields of the reply."""
 
 ReadGroups: TypeAlias = Callable[[Sequence[Ask]], list[GroupProgress]]
 """A function that returns all consumer groups, given an `Ask` for each shard."""

@@ -1,10 +1,9 @@
 """
 Interpretation of the members' statuses, shared by `coordlib status`, `coordlib doctor` and the status page.
 
-A *status* is the dict in which one member describes itself. A cluster consists of one or more *shards*, which are Raft
-groups with the same members, and a `Survey` holds the statuses of all members for one shard. From these it derives the
-leader, the *problems* that exist now, and the *incidents* that have happened since the members started. The functions
-after that class combine the surveys of several shards, and format numbers. This module performs no I/O.
+A `Survey` holds the statuses of all members for one shard. From these it derives the leader, the *problems* that exist
+now, and the *incidents* that have happened since the members started. The functions after that class combine the
+surveys of several shards, and format numbers. This module performs no I/O.
 
 Most keys of a status are treated as optional, because a member reports fewer of them until its cluster is *formed*,
 which means that the founding members have found each other and created it.

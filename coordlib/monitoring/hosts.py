@@ -3,7 +3,7 @@ Decides whether the hosts that the settings list are members of one cluster. Thi
 
 A cluster knows only its own members. If misconfigured hosts have formed two separate clusters, both report good health,
 although both can grant the same lock. To detect that, `MonitoringClient.check_hosts` asks each host in the settings for
-its *status*, the dict in which a member describes itself, and this module compares the cluster ids in the answers.
+its status, and this module compares the cluster ids in the answers.
 
 A listed host that does not answer is not judged here, because it may be a former member.
 """

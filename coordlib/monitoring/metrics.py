@@ -1,13 +1,13 @@
 """
 The Prometheus metrics of a cluster object, which are served at /metrics or added to an application's own registry.
 
-Operations, such as acquiring a lock, are measured as they run. All other values are read on each scrape from the
-*status*, which is the dict in which a node describes itself (see `Cluster.stats`). Its keys vary:
+Operations, such as acquiring a lock, are measured as they run. All other values are read on each scrape from the node's
+status (see `Cluster.stats`). Its keys vary:
 
 * If this host has a member, the status is the member's, and that of this process's client is under "client". Otherwise
   it is the client's own status.
 * "node" is missing if the node did not answer.
-* If the cluster has several *shards* (Raft groups), the top level describes shard 0, and "shards" lists all statuses.
+* If the cluster has several shards, the top level describes shard 0, and "shards" lists all statuses.
 * "stuck_consumers", "consumer_groups" and "projections" describe the consumers of event streams.
 """
 

@@ -3,9 +3,8 @@ The client with which the command line and the status page ask the members about
 
 Unlike an application's client, it opens no session, so it writes nothing to the log and works without a quorum.
 
-A *status* is the dict in which one member describes itself. A *shard* is one of the cluster's Raft groups, and a
-`Survey` holds the statuses of all members for one shard. A new client cannot tell a member that is down from one that
-it has not connected to yet, so it keeps asking for missing statuses during a short *settling* period.
+A new client cannot tell a member that is down from one that it has not connected to yet, so it keeps asking for missing
+statuses during a short *settling* period.
 """
 
 from __future__ import annotations

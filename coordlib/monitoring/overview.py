@@ -1,11 +1,10 @@
 """
 The content of the status page and of `coordlib status --watch`, formatted for display.
 
-A cluster consists of one or more *shards*, which are Raft groups with the same members. `take_overview` gathers
-everything about them into an `Overview`, from three sources:
+`take_overview` gathers everything about a cluster's shards into an `Overview`, from three sources:
 
-* The *statuses* in which the members describe themselves give the cluster's health and the figures of each member. A
-  `Survey` holds the statuses for one shard, and its `newest` is the most up to date of them.
+* The members' statuses give the cluster's health and the figures of each member. A `Survey` holds the statuses for one
+  shard, and its `newest` is the most up to date of them.
 * Queries of the replicated state give the tables of locks, maps and so on. See `overview_state`.
 * The caller's `read_groups` function gives the progress of the consumer groups. See `overview_consumers`.
 """

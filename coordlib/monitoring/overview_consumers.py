@@ -1,8 +1,7 @@
 """
 The part of the `overview` that shows the consumer groups, which process the events of streams.
 
-A group needs an operator's attention if it lags far behind, or if it has *parked* events, which it has set aside after
-all attempts to handle them have failed.
+A group needs an operator's attention if it lags far behind, or if it has parked events (see `consumers`).
 """
 
 from __future__ import annotations

@@ -136,8 +136,7 @@ class ShardReader:
         """
         Return a table of the committed transactions that have had unfinished branches for too long.
 
-        A *branch* is a transaction's work in one database or service. Recent transactions are omitted, because their
-        branches normally take a moment to finish.
+        Recent transactions are omitted, because their branches normally take a moment to finish.
         """
         page = TxPage.from_fields(self.ask(Transactions.listing.encode(limit=ROWS_MAX, is_only_pending=True)))
         clock = TxClock(*self.ask(Transactions.clock.encode()))

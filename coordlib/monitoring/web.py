@@ -233,7 +233,7 @@ class _Site:
             status = self._stats()
         except CoordError:
             status = {}
-        # The status is a dict in which the node describes itself. With several shards, it lists a status for each.
+        # With several shards, the node's status lists a status for each.
         shards = status.get("shards", [status])
         if not all("node" in shard for shard in shards):  # every complete status has this key
             # "client" is present if this process's client has answered, so it is this host's member that has not.

@@ -1,7 +1,5 @@
 """
-Members and clients, and the threads and processes that run them. A *node* is either of the two.
-
-A *member* is one of the servers that replicate the cluster's state. A *client* sends an application's requests to them.
+Members and clients, and the threads and processes that run them.
 
 * `client`: the client that runs behind every cluster object, such as a `coordlib.Cluster`.
 * `member`: the server. Its log is implemented in `disk_log` (on its own disk) or in `etcd_log`.
@@ -9,6 +7,6 @@ A *member* is one of the servers that replicate the cluster's state. A *client* 
 * `network`: the connections between nodes, and calls between applications.
 * `gossip`: the protocol that replicates eventually consistent maps, with a client side and a member side.
 
-In `client` and `member`, a *kernel* makes the decisions without doing any I/O. It describes the I/O that it needs as
-`actions`, which a *driver* carries out. Both drivers run the node thread's `loop`, which logs through `log_thread`.
+In `client` and `member`, a kernel describes the I/O that it needs as `actions`, which a driver carries out. Both
+drivers run the node thread's `loop`, which logs through `log_thread`.
 """

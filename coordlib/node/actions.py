@@ -1,16 +1,13 @@
 """
 The I/O that a kernel asks for, represented as data.
 
-A kernel, which is the logic of a member or a client, performs no I/O itself. It records each message to send and each
-write to make as an *action* in its `Actions` object. The *driver*, which is the thread that runs the kernel, then
+A kernel records each message to send and each write to make as an *action* in its `Actions` object. The driver then
 carries them out. In tests, the simulator can take the driver's place.
 
-A member is addressed by its name, and a client by its *route*, which is the byte string that identifies the client's
-connection to a member. A *peer* is another member.
+A member is addressed by its name, and a client by its route.
 
-Most of the classes below are a member's work on *snapshots*, the files that hold its whole state at one log index. The
-leader sends its snapshot in chunks to a peer that is too far behind for the log. Those chunks use a separate connection
-for bulk data.
+Most of the classes below are a member's work on snapshots. The leader sends its snapshot in chunks to a peer that is
+too far behind for the log. Those chunks use a separate connection for bulk data.
 """
 
 from __future__ import annotations
@@ -168,8 +165,8 @@ class SaveStates(NamedTuple):
     """
     An instruction to store changes to eventual maps atomically in the background, and then call `gossip.saved()`.
 
-    Eventual maps are replicated by gossip, outside the log. A *state* is the encoded form in which the members exchange
-    the content of one key, and each member numbers the changes to its own copy of the maps 1, 2, 3 and so on.
+    A *state* is the encoded form in which the members exchange the content of one key, and each member numbers the
+    changes to its own copy of the maps 1, 2, 3 and so on.
 
     `notes` records how far this member has read the other members' changes. It must never be ahead of the stored
     states, or after a restart the member would not ask again for the changes that it had not stored.

@@ -1,14 +1,13 @@
 """
-The thread that runs a *node*, which is either a member of the cluster or a client. Both run the same loop.
+The thread that runs a node. Members and clients run the same loop.
 
-A node's logic is its *kernel*, which performs no I/O and only records the *actions* that it needs, such as messages to
-send. The *driver* owns the node thread, gives the kernel its input and carries out the actions. Below the driver, the
-*transport* moves frames over sockets, and `Links` turns those into authenticated messages for the kernel. This module
-has `BaseDriver`, which `member.driver` and `client.driver` extend.
+The driver owns the node thread, gives the kernel its input and carries out the kernel's actions. Below the driver, the
+transport moves frames over sockets, and `Links` turns those into authenticated messages for the kernel. This module has
+`BaseDriver`, which `member.driver` and `client.driver` extend.
 
-The loop sleeps in a single poll until there is input or a timer is due. In each *turn* it passes all waiting input to
-the kernel, fires the timers, and carries out the actions. In the meantime, the next batch accumulates in the queues.
-Only the node thread may use the kernel. Other threads `ask` it to run a function, a *question*, in its next turn.
+The loop sleeps in a single poll until there is input or a timer is due. In each turn it passes all waiting input to the
+kernel, fires the timers, and carries out the actions. In the meantime, the next batch accumulates in the queues. Only
+the node thread may use the kernel. Other threads `ask` it to run a function, a *question*, in its next turn.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ POSTPONED_MS_MAX: Final = 50
 
 STALL_MS: Final = 100
 """
-Waking up more than this late counts as a *stall*, which happens for example when the process is paused.
+Waking up more than this late counts as a stall, which happens for example when the process is paused.
 
 A long stall can cost a member its leadership or a client its session.
 """

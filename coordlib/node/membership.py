@@ -1,16 +1,16 @@
 """
 This node's view of which members the cluster has, and where to reach them. All of a node's components read one copy.
 
-The authoritative list is replicated, in `machine.members.MemberRegistry`. It has a *record* for each member, and its
-*version* rises with each change. At version 0 it has the *founders*, the members that created the cluster. A node
-learns versions from its own state machine, from its log, from the identity file on its disk and from other members.
-Only committed versions are passed around, so the newest one is always right.
+The authoritative list is replicated, in `machine.members.MemberRegistry`. It has a record for each member, and its
+*version* rises with each change. At version 0 it has the founders. A node learns versions from its own state machine,
+from its log, from the identity file on its disk and from other members. Only committed versions are passed around, so
+the newest one is always right.
 
-A member is identified by its name and its *disk id*. If it comes back with another disk, it has forgotten its votes and
+A member is identified by its name and its disk id. If it comes back with another disk, it has forgotten its votes and
 its log, and must not be taken for the same member.
 
-A member's own settings determine its *endpoint*, or network address, so the endpoint in its record may be out of date.
-Up to three endpoints are therefore distinguished for each member (`EndpointSearch` decides when to try another):
+A member's own settings determine its endpoint, so the endpoint in its record may be out of date. Up to three endpoints
+are therefore distinguished for each member (`EndpointSearch` decides when to try another):
 
 * The *listed* endpoint is the one in its record, or if that is empty, in this node's settings.
 * The *dialed* endpoint is the one at which this node is currently trying to reach it.

@@ -6,14 +6,14 @@ there is a cluster, `Formation` stands in as a log without a leader.
 
 Three parts of a member use the log, each through its own protocol:
 
-* The *group* (`ConsensusGroup`) proposes commands and applies the committed ones. It uses `OrderedLog`, and so knows
+* The group (`ConsensusGroup`) proposes commands and applies the committed ones. It uses `OrderedLog`, and so knows
   nothing of votes, disks or followers.
-* The *kernel* (`MemberKernel`) passes the time and the messages of other members to the log, through `MemberLog`.
+* The kernel (`MemberKernel`) passes the time and the messages of other members to the log, through `MemberLog`.
 * `Leadership` moves the leadership to the most suitable member, through `Consensus`.
 
 Before the leader answers a query, it must *confirm* that it is still the leader, or it might answer from an outdated
-state. It does so by hearing from a quorum, or by relying on its *lease*, a short period in which no other member can be
-elected. A *read* is any object by which the group identifies such a request for confirmation.
+state. It does so by hearing from a quorum, or by relying on its lease. A *read* is any object by which the group
+identifies such a request for confirmation.
 
 To add another log, create it in `MemberKernel._enter_cluster`. The kernel needs a `MemberLog`, of which `Formation` is
 the shortest example, and a matching `Consensus`.

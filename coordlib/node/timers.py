@@ -1,9 +1,9 @@
 """
 The timers of a node. This module performs no I/O.
 
-The logic of a member or a client, its *kernel*, consists of components such as the session. Each component owns a
-`Timer`, and sets it whenever it has future work to do. The kernel adds the timers to its `TimerScheduler`. Each
-iteration of the node's event loop then compares the time with a single deadline, instead of asking every component.
+A kernel consists of components such as the session. Each component owns a `Timer`, and sets it whenever it has future
+work to do. The kernel adds the timers to its `TimerScheduler`. Each iteration of the node's event loop then compares
+the time with a single deadline, instead of asking every component.
 """
 
 from __future__ import annotations

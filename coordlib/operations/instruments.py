@@ -1,8 +1,8 @@
 """
 What coordlib measures for metrics and traces, and the interface of the instruments that record it.
 
-An *operation* is the implementation of an API call, written as a generator. The API wraps it in `Instruments.measure`,
-which reports its start and its `Result` to each installed `Instrument`.
+The API wraps each operation in `Instruments.measure`, which reports its start and its `Result` to each installed
+`Instrument`.
 
 Dashboards rely on the names in `OperationName`, which docs/operate/monitoring.md lists. An operation that has no
 name there is not measured.

@@ -1,10 +1,7 @@
 """
 Requests, the operations that yield them, and the runner that executes operations in a thread.
 
-An *operation* implements an API call once for both threads and asyncio. It is a generator of *steps*, which are
-requests to the cluster, pauses, or application I/O. A *runner* performs each step, and sends the result back into the
-generator. Requests are carried out by the *node thread*, the background thread of a cluster object that talks to the
-members. The same request object travels from the caller to that thread and back::
+Requests are carried out by the node thread. The same request object travels from the caller to that thread and back::
 
     operation ──yields──▶ runner ──sets `wake`, submits──▶ node ──sets `reply` or `error`, wakes──▶ runner ──▶ operation
 
@@ -113,8 +110,6 @@ class SessionView:
     """
     The state of a session, which the node thread writes and other threads read.
 
-    A *session* is a client's registration with the cluster, which owns its locks and expires unless it is kept alive.
-
     Attributes:
         valid_until_ms: The time, on the node's clock, until which the session is guaranteed to be alive. It never
             decreases.
@@ -178,8 +173,7 @@ class Request:
     """
     A command, query or service call that the application sends through its node. An operation may only yield it once.
 
-    A *command* changes the replicated state, and is identified by its session and its *sequence* number in that
-    session. A *query* only reads. A *call* goes to a service in another application.
+    A command is identified by its session and its sequence. A call goes to a service in another application.
 
     Args:
         kind: A `RequestKind`.

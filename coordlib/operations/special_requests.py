@@ -3,8 +3,7 @@ The subclasses of `Request` that change when or how the node sends a request.
 
 They only carry data. The node recognises each by its class, in `node.client` and `node.network`.
 
-A *command* changes the replicated state, and a *query* reads it. A *call* is a message to a service that another
-process hosts, the *callee*. Members only relay it.
+A call is a message to a service that another process hosts. Members only relay it.
 """
 
 from __future__ import annotations
@@ -119,9 +118,8 @@ class EarlyCall(Request):
     """
     A call that travels with a `Decision`, so that the callee learns of a commit directly from the leader.
 
-    `gtid` is the transaction's id, and `bqual` identifies the callee's *branch*, which is its part of the transaction.
-    The leader delivers the call only if the decision commits that branch. The call may be lost even then, so it must be
-    followed by a `ResumedCall`. The callee may receive both.
+    `gtid` and `bqual` identify the callee's branch. The leader delivers the call only if the decision commits that
+    branch. The call may be lost even then, so it must be followed by a `ResumedCall`. The callee may receive both.
     """
 
     __slots__ = ("bqual", "gtid")

@@ -1,12 +1,12 @@
 """
 The runner that executes operations in asyncio tasks.
 
-An *operation* implements an API call as a generator of *steps*: a `Request` to the cluster, a `Pause`, application I/O
-(`Do`), or several of those at once (`Together`). `arun` awaits each step, and sends its result back into the generator.
-The module `request` defines the steps, and has the blocking counterpart of this runner.
+A step of an operation is a `Request` to the cluster, a `Pause`, application I/O (`Do`), or several of those at once
+(`Together`). `arun` awaits each step, and sends its result back into the generator. The module `request` defines the
+steps, and has the blocking counterpart of this runner.
 
-Requests are carried out by the *node thread*, which talks to the members and wakes the task when a request completes. A
-*detached* request is only submitted, and not waited for.
+Requests are carried out by the node thread, which talks to the members and wakes the task when a request completes. A
+detached request is only submitted, and not waited for.
 
 `wait_in_loop` and `in_thread` cross between threads and event loops, one in each direction.
 """

@@ -4,6 +4,9 @@ An implementation of Raft without I/O, in which each member of a group is a plai
 Raft makes the members agree on one log of commands. In coordlib, the caller of this package is
 `node.disk_log.replicated_log`. Time is measured in *ticks*, which are milliseconds in production.
 
+A *pre-vote* is a trial election, which changes no node's term or vote. A node holds one before it campaigns, so that it
+does not disrupt the group with an election that it cannot win. A *round* is a numbered broadcast of heartbeats.
+
 Start with `rawnode.RawNode`, which is the only interface that callers use. Each module owns its part of the state:
 
 ============  ============================================================================  ====================

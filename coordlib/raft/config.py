@@ -1,7 +1,7 @@
 """
 The settings of a Raft node: ticks, sizes and counts.
 
-A *tick* is the unit of time. The caller defines its length, which is 1 ms in production.
+The caller defines the length of a tick.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ class RaftConfig:
     election_ticks_min: int = 300
     election_ticks_max: int = 600
 
-    # Slow disks. A *stall* is a period in which a member sends nothing, usually because it is waiting for its disk.
-    # After a stall, timeouts are lengthened, so that a slow member is not mistaken for a dead one (see `patience`).
+    # Slow disks. After a stall, timeouts are lengthened, so that a slow member is not mistaken for a dead one (see
+    # `patience`).
     patience_ticks_max: int = 5000  # the longest that a timeout can become because of stalls
     stall_memory_ticks: int = 10_000  # how long after a stall the timeouts stay lengthened
 
@@ -48,15 +48,14 @@ class RaftConfig:
     committed_entries_max: int = 4096  # per call of `RawNode.ready`, so that applying them does not block the caller
     reads_pending_max: int = 100_000  # reads beyond this raise Overloaded
 
-    # Batching. A follower is *spare* while the other members form a quorum without it. The leader saves messages by
+    # Batching. A follower is spare while the other members form a quorum without it. The leader saves messages by
     # sending it entries in batches. If commits stop, the spare follower may be needed after all, so the leader
-    # *hedges*: it sends the batch early (see `leader`).
+    # hedges: it sends the batch early (see `leader`).
     spare_batch_ticks: int = 0  # how long to collect entries for one batch; 0 disables batching
     spare_batch_entries: int = 512  # a batch is sent early when it reaches this size
     hedge_ticks: int = 4  # how long the commit index may stand still before the leader hedges
 
-    # Reads. A *lease* is a period in which no other leader can be elected, so the leader can answer reads without
-    # asking a quorum (see `reads`).
+    # Reads. While it holds a lease, the leader can answer reads without asking a quorum (see `reads`).
     reads_by_lease: bool = False
     drift_percent: int = 1  # how much the clock rates of two members may differ; only used for leases
 

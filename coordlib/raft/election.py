@@ -5,8 +5,7 @@ The election state of a node: when it campaigns, which votes it has received, an
 
 After receiving a message from a leader, a node is *silent*: it votes for no other candidate until `election_ticks_min`
 have passed (Thesis §4.2.3, §6.4.1). This stops a node that was partitioned from deposing a working leader. It also
-gives the leader its *lease*, a period in which it can answer reads on its own because no other leader can be elected. A
-silent node still considers these requests:
+gives the leader its lease. A silent node still considers these requests:
 
 - a request caused by a leadership transfer, because the leader asked for that election and gave up its lease;
 - a request from the leader itself, which must have stepped down if it is campaigning (hashicorp #605);

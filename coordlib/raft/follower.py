@@ -4,9 +4,9 @@ The follower's side of replication, which accepts entries from the leader and ac
 `RawNode` has already checked that each message comes from the leader of the current term. A reply is sent only after
 the entries that it acknowledges are durable. Committed entries are never truncated.
 
-Two numbers pass through this module. A message's `round` numbers the leader's broadcasts of heartbeats. Each reply
-echoes it, so that the leader can tell how recently this node still followed it (see `reads`). A rejection's *hint* is
-the last index at which the two logs may still match, and tells the leader where to try next.
+Each reply echoes the message's `round`, so that the leader can tell how recently this node still followed it (see
+`reads`). A rejection's *hint* is the last index at which the two logs may still match, and tells the leader where to
+try next.
 
 Votes, timers and the choice of a leader do not belong in this module.
 """

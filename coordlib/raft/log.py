@@ -3,7 +3,7 @@ The in-memory log, which tracks how far its entries have been written to disk, c
 
 The log performs no I/O. `RawNode` hands new entries to its caller to be written, and committed entries to be applied.
 Old entries are *compacted*, which means that they are discarded because a snapshot of the state machine covers them.
-Some entries hold a *configuration*, which is the list of the group's members, and the log tracks those as well.
+Some entries hold a configuration, and the log tracks those as well.
 
 ::
 

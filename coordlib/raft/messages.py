@@ -4,14 +4,11 @@ The messages that Raft nodes exchange, and the entries of the log. This module c
 The messages are NamedTuples, which are immutable, cheap to create, compared by value, and directly encodable as CBOR
 arrays. A message does not include its sender, because the receiver gets that from the authenticated connection.
 
-Most fields are those of the Raft paper's Figure 2. Two terms come from the extensions in Ongaro's dissertation,
-"Consensus: Bridging Theory and Practice", which is cited as *Thesis*:
+Most fields are those of the Raft paper's Figure 2. The fields for pre-votes and rounds come from the extensions in the
+Thesis.
 
-* A *pre-vote* is a trial election, which changes no node's term or vote. A node holds one before it campaigns, so that
-  it does not disrupt the group with an election that it cannot win.
-* A *round* numbers the leader's broadcasts of heartbeats. The leader's messages carry its newest round, and replies
-  echo it. Once a quorum has echoed a round, the leader knows that it still led when that round began, and can answer
-  the reads that it received before then.
+The leader's messages carry its newest round, and replies echo it. Once a quorum has echoed a round, the leader knows
+that it still led when that round began, and can answer the reads that it received before then.
 
 The order and meaning of the fields are part of the wire format. See docs/internals/formats.md.
 """

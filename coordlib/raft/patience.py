@@ -1,7 +1,7 @@
 """
 The adaptive part of a node's timeouts, which keeps a group together while its disks are slow.
 
-A member sends nothing while it waits for its disk, or works on a very large request. If a quorum *stalls* like that for
+A member sends nothing while it waits for its disk, or works on a very large request. If a quorum stalls like that for
 longer than an election timeout, fixed timeouts depose every leader, and end every election before its votes are
 durable. Each node therefore remembers recent stalls, and waits for at least a small multiple of the longest one. This
 minimum wait is its *patience*. In a healthy group, it is shorter than the configured timeouts, and has no effect.

@@ -1,9 +1,9 @@
 """
 Quorum arithmetic, as pure functions of a `Configuration`. This module is independent of roles, logs and messages.
 
-A *quorum* is normally a majority of the configuration's `voters`. Its `learners` receive the log, but do not count.
-While the voters are being changed, the group is in *joint consensus* (Thesis §4.3), and `outgoing` holds the old
-voters. A quorum then needs a majority of the new voters and, counted separately, a majority of the old ones.
+A quorum is normally a majority of the configuration's `voters`. Its `learners` receive the log, but do not count. While
+the voters are being changed, the group is in *joint consensus* (Thesis §4.3), and `outgoing` holds the old voters. A
+quorum then needs a majority of the new voters and, counted separately, a majority of the old ones.
 
 A configuration without voters has no quorum, so nothing commits and no candidate wins.
 """

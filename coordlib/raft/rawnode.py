@@ -14,12 +14,12 @@ The state machine of one Raft member: its roles, its votes, and the interface th
 and messages are released. Each of the other modules owns its own state, as described in the package's docstring.
 That docstring also shows the loop in which a caller drives a `RawNode`.
 
-Time is measured in *ticks*, and the node only learns it when the caller passes it to `tick`. A *pre-vote* is a trial
-election that changes no term or vote, and a node normally has to win one before it campaigns.
+The node only learns the time when the caller passes it to `tick`. It normally has to win a pre-vote before it
+campaigns.
 
-A node is *silent* for `election_ticks_min` after it starts or receives a message from a leader, which means that it
-refuses to vote for other candidates. This gives the leader a *lease*, during which it can confirm reads on its own.
-Without a lease, it confirms them with a numbered *round* of heartbeats that a quorum must answer.
+A node is silent for `election_ticks_min` after it starts or receives a message from a leader, which means that it
+refuses to vote for other candidates. This gives the leader a lease, during which it can confirm reads on its own.
+Without a lease, it confirms them with a numbered round of heartbeats that a quorum must answer.
 """
 
 from __future__ import annotations
@@ -355,7 +355,7 @@ class RawNode:
         """
         Report that `member`, which may be this node, has just been blocked for `ticks`, usually by its disk.
 
-        After such a *stall*, this node waits for longer than its usual timeouts. See `patience`.
+        After such a stall, this node waits for longer than its usual timeouts. See `patience`.
         """
         self._patience.record_stall(member, ticks, now)
         if member != self.node_id:

@@ -3,13 +3,13 @@ Linearizable reads that need no log entry: the queue of reads waiting for a quor
 
 Before a leader answers a read, it must make sure that no other leader has replaced it. This *confirms* the read, and
 gives it a *read index*, which is a commit index that the state machine must reach before the read is answered. There
-are two ways to confirm a read. Either a quorum answers a new round of heartbeats, or the leader holds a *lease*, a
-period in which a quorum has promised not to elect another leader.
+are two ways to confirm a read. Either a quorum answers a new round of heartbeats, or the leader holds a lease, during
+which a quorum has promised not to elect another leader.
 
-A *round* is a number that increases with every broadcast of heartbeats, and members echo the newest round that they
-have seen. An echo of round r in the current term proves that the member still followed this leader after round r
-started. A round may therefore only confirm reads that were requested before it started. For the same reason, a round's
-number is never reused, or a late echo could confirm a newer read (etcd #20418).
+The round increases with every broadcast, and members echo the newest round that they have seen. An echo of round r in
+the current term proves that the member still followed this leader after round r started. A round may therefore only
+confirm reads that were requested before it started. For the same reason, a round's number is never reused, or a late
+echo could confirm a newer read (etcd #20418).
 
 Quorums and messages do not belong in this module. `LeaderState` reports which round a quorum has echoed.
 

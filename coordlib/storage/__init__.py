@@ -10,13 +10,17 @@ tests/support/conformance/storage.py:
   `os_errors.py` translates its errors.
 * `memory.MemoryStorage` keeps everything in memory, for `coordlib.local()` and for tests.
 
+On disk, the log is a series of numbered files, the *segments*, of which the *active* one is being written. A segment
+holds *batches*, each of which is written with one write and one fsync. A batch holds *records*, such as the entries and
+votes of Raft groups.
+
 The remaining modules store what is not in the log:
 
 * `database.py` is a key-value store in an SQLite file. `eventual.py` keeps the eventually consistent maps in one, and
   `coordlib.txn.journal` keeps a service's prepared transactions in another.
 * `events.py` stores the events of streams, in the layout of `event_format.py`.
 * `backups.py` reads and writes backup files.
-* `shards.py` detects that the directory of a shard, which is one of the cluster's Raft groups, has been lost.
+* `shards.py` detects that the directory of a shard has been lost.
 
 This package does not import its submodules, so that an in-memory cluster does not load the code for files.
 """

@@ -1,7 +1,7 @@
 """
 Writing and reading backup files, for `coordlib backup` and `coordlib restore`.
 
-The leader serves a backup as a series of byte strings, called *pieces*. `node.member.backup` defines what they contain,
+The leader serves a backup as a series of byte strings, called pieces. `node.member.backup` defines what they contain,
 and this module only frames them and adds a hash. The file format is as follows, with sizes in bytes::
 
     file  = magic "coordbak", version (4), pieces, an empty piece, SHA-256 of everything before it (32)

@@ -1,11 +1,11 @@
 """
 The contract between a node and its durable storage.
 
-`LogStorage` is the main interface. It stores the following for each Raft *group*, which is identified by a number:
+`LogStorage` is the main interface. It stores the following for each Raft group, which is identified by a number:
 
 * the log's entries, and the *hard state*, which is the node's current term and vote;
-* the newest *snapshot* of the state machine, which replaces old entries (`SnapshotWriter`, `SnapshotReader`);
-* the *events* that applications have published to streams (`EventStorage`).
+* the newest snapshot of the state machine (`SnapshotWriter`, `SnapshotReader`);
+* the events that applications have published to streams (`EventStorage`).
 
 It also stores one `DiskIdentity`, which says which node and cluster the directory belongs to.
 

@@ -18,7 +18,7 @@ A file is named `<group>-<position>.events` after its first event, and has this 
 
 Finding an event takes one read of the index and one of the event, so no index has to be kept in memory.
 
-A *marker* is an empty file named `<group>-<position>.dropped`. It records that the events before that position were
+A marker is an empty file named `<group>-<position>.dropped`. It records that the events before that position were
 deleted on purpose.
 """
 

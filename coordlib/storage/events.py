@@ -1,10 +1,10 @@
 """
 The files in which a member keeps the events of a Raft group's streams.
 
-To this module, an event is an arbitrary byte string, and its *position* is its number among all the group's events,
-counted from 1. The member appends events as it applies the Raft log, reads them for clients, and *drops* the oldest
-ones when they are no longer retained. Each file holds a consecutive range of events, and is identified by its *start*,
-the position of its first event. Only whole files are deleted.
+To this module, an event is an arbitrary byte string, and positions count from 1. The member appends events as it
+applies the Raft log, reads them for clients, and *drops* the oldest ones when they are no longer retained. Each file
+holds a consecutive range of events, and is identified by its *start*, the position of its first event. Only whole files
+are deleted.
 
 Every event is also in the Raft log until a snapshot covers it. Events are therefore written without syncing, and `sync`
 is called before a snapshot is installed. After a crash, replaying the log produces the events that follow the snapshot

@@ -2,9 +2,9 @@
 The file in which a member saves its eventual maps, so that they survive a restart.
 
 Eventual maps are replicated by gossip between the members instead of by Raft, so their data is not in the log. For each
-key, the file has a *state* (the encoded value, with what is needed to merge it with other members' writes) and a
-*change number*, which orders the changes on this member. The file also has one record of *notes*, from which gossip
-resumes after a restart. This module interprets neither states nor notes.
+key, the file has a state (see `coordlib.eventual.strategies`) and a *change number*, which orders the changes on this
+member. The file also has one record of notes, from which gossip resumes after a restart. This module interprets neither
+states nor notes.
 
 The file is a `Database`, which maps bytes to bytes. Its keys are the CBOR array [map id, key], and its values are the
 change number (8 bytes, big-endian) followed by the state.

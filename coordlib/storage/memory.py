@@ -2,7 +2,7 @@
 An in-memory `LogStorage`, for tests and for the single-process cluster of `coordlib.local()`.
 
 `MemoryStorage` keeps the log and the newest snapshot of each Raft group. `MemoryEvents` keeps the events of a group's
-streams, each at its *position*, counted from 1. Members whose log is in etcd also use that class. The protocols in
+streams, each at its position, counted from 1. Members whose log is in etcd also use that class. The protocols in
 base.py document the methods of both.
 
 The data survives closing and reopening the same object, but is lost with the object.

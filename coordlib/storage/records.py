@@ -1,13 +1,11 @@
 """
 Byte layout of the log: segments, batches and records. Pure functions over bytes, without file access.
 
-A member's log is a series of numbered files, the *segments*. A segment holds *batches*, each of which is written with
-one write and one fsync. A batch holds *records*, such as the entries and votes of Raft groups. segments.py writes the
-log with these functions, and recovery.py reads it after a restart.
+segments.py writes the log with these functions, and recovery.py reads it after a restart.
 
 This is version 1 of the disk format. All integers are little-endian. docs/internals/formats-disk.md gives the reasons.
 The columns below are the offset, the field and its size in bytes. A crc32 that is "started with" a value uses that as
-its initial value. The *disk id* is a random id that is the same in all files of one data directory.
+its initial value. The disk id is the same in all files of one data directory.
 
 ::
 

@@ -4,9 +4,8 @@ Recovery after a restart: read the files of a member's log, and rebuild the log 
 `SegmentStorage.open` calls `replay`. This module never modifies a file. It returns the repairs that are needed, and the
 storage carries them out.
 
-The log is a series of numbered files, the *segments*. A segment holds *batches*, each of which was written and fsynced
-as a whole, and a batch holds *records*, such as log entries and votes (records.py has the byte layout). Writing takes
-place in the second-to-last segment, the *active* one. Old segments are removed once snapshots cover their entries.
+records.py has the byte layout of the log. Writing takes place in the second-to-last segment, the active one. Old
+segments are removed once snapshots cover their entries.
 
 A crash can leave the last batch half written, or *torn*. That is harmless, because the member *acknowledges* a batch to
 others only after the fsync. A faulty disk can also damage acknowledged data, and the member must then refuse to start.

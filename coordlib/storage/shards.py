@@ -1,15 +1,14 @@
 """
 Detection of shard directories that a member has lost.
 
-A cluster can be split into *shards*, which are separate Raft groups. A member keeps each shard in a subdirectory of its
-`data_dir`, named `shard-<index>-of-<count>`, which may be a mount point. If one of those is deleted or not mounted, it
-looks like a new shard. If it then started empty alongside the others, its locks could issue old fencing tokens again.
+A member keeps each shard in a subdirectory of its `data_dir`, named `shard-<index>-of-<count>`, which may be a mount
+point. If one of those is deleted or not mounted, it looks like a new shard. If it then started empty alongside the
+others, its locks could issue old fencing tokens again.
 
 So before a shard starts serving, `mark_shard` leaves an empty *marker* file, `shard-<index>-of-<count>.<disk id>`, in
-two places outside the shard's own directory: in `data_dir`, and in the directory of the next shard. The *disk id* is
-the random id that the shard's directory got when it was first used. Before a member starts, `check_shards` verifies
-that every marker still has a directory with that id. A loss is therefore detected as long as `data_dir` or any shard
-survives.
+two places outside the shard's own directory: in `data_dir`, and in the directory of the next shard. Before a member
+starts, `check_shards` verifies that every marker still has a directory with that disk id. A loss is therefore detected
+as long as `data_dir` or any shard survives.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """
 The writer and the reader of snapshot files.
 
-A snapshot holds a Raft group's state as of one log index, so that the log up to there can be removed. To this module,
-that state is an opaque *payload*. The payload is split into *blocks* with a checksum each, so that any part of it can
-be read and verified without the rest. The *meta* is the snapshot's index and term, and the group's members.
+To this module, the state in a snapshot is an opaque *payload*. The payload is split into *blocks* with a checksum each,
+so that any part of it can be read and verified without the rest. The *meta* is the snapshot's index and term, and the
+group's members.
 
 `SegmentStorage` creates the writers and readers. It opens the files, renames a finished one from its temporary name,
 and decides which snapshot is the newest and when to remove one.

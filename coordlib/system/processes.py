@@ -3,7 +3,7 @@ Identifying, watching and signalling processes.
 
 This module has three main parts:
 
-* `is_member_supported` says whether this system can run a *member*, the process that keeps a copy of the Raft log.
+* `is_member_supported` says whether this system can run a member.
 * `identify_process` and `ProcessWatcher` let a member notice at once that an application on its host has exited. They
   use an *identity* instead of a bare process id, which can be reused, and means nothing on another host.
 * `stop_and_user_signals`, `dying_with_this_process` and `process_tree` let `coordlib locks run` stop the command that

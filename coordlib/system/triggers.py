@@ -78,7 +78,7 @@ VIEW_BATCH: Final = Trigger()
 
 MAY_BE_CALLEE: Final = Trigger()
 """
-This process may become a *callee*, which serves calls within other applications' transactions.
+This process may become a callee.
 
 The signs are that it sets up a middleware, hosts a service, or declares a resource such as a database.
 """

@@ -2,11 +2,11 @@
 The work of the fixtures `coordlib_clean_slate` and `coordlib_empty_maps`, which remove the data of earlier tests.
 
 With `pytest --coordlib-local`, all tests share one cluster. We remove its data with ordinary commands, so that the
-application's cluster objects, services and workers keep running. Each cluster object has a *node*, which is its
-connection to the cluster. Two things in those nodes have to catch up with the removals before the next test starts:
+application's cluster objects, services and workers keep running. Two things in the nodes of those cluster objects have
+to catch up with the removals before the next test starts:
 
-* Local copies of maps. A *sequential* map is read from a copy that follows the cluster's log. An *eventual* map is read
-  and written in the node's *replica*, which exchanges changes with the members in the background.
+* Local copies of maps. A sequential map is read from a copy that follows the cluster's log. An eventual map is read
+  and written in the node's replica, which exchanges changes with the members in the background.
 * *Handlers*, which are the application's callbacks for watches and consumers. A *consumer* handles the events of
   streams, and stores its *position* to remember how far it has got. A projection is one kind of consumer.
 """

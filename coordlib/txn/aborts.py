@@ -3,8 +3,8 @@ The messages that explain why a transaction was aborted, worded so that they do 
 
 The transaction code uses this module to build a `TransactionAborted` (`abort_error`), and to quote another exception in
 a vote, a log or a trace (`text_of_error`). The *cause* of an abort is a sentence for people, and its *reason* is a
-short code for programs, such as "deadline". A message opens with the cause, and ends with the transaction's id (its
-*gtid*) and the reason::
+short code for programs, such as "deadline". A message opens with the cause, and ends with the transaction's gtid and
+the reason::
 
     payments.charge did not answer in time. Transaction 01a3... was aborted (deadline) after 2.00 s, with a timeout
     of 2 s

@@ -5,8 +5,7 @@ Applications take such a lock, write, commit and unlock. Inside a distributed tr
 deferred to the end of the transaction. The unlock would then come first, and the lock's next holder would not see the
 rows. To prevent this, `AdvisoryLocks.protect` is called before an ORM runs a statement that locks or unlocks.
 
-A *branch* is the transaction's work in one database. The *participants* are this process's branches and the *callees*,
-which are the services that it has called. A participant *votes* by preparing to commit.
+The participants are this process's branches and the services that it has called.
 
 Invariant: a transaction does not commit if an advisory lock can pass to its next holder before the writes made under it
 are visible. On PostgreSQL, a branch can *keep* the lock: it takes the same lock at transaction level just before the

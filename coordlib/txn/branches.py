@@ -1,10 +1,6 @@
 """
 The contract between the commit protocol and the resources that take part in it, such as databases.
 
-A *resource* stores data and outlives transactions. A *branch* is one transaction's work in one resource. A *gtid* is
-the global id of a transaction, and a *bqual* (branch qualifier) identifies a branch within it. A *callee* is a process
-that works in a transaction which another process has begun.
-
 To commit, each branch first votes in `prepare`, and the cluster then records the decision to commit. If a process dies
 and leaves a branch prepared, recovery finds the branch through its resource, and finishes it as decided.
 

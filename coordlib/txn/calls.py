@@ -1,20 +1,19 @@
 """
 Detecting calls within one transaction that may have missed each other's writes.
 
-A transaction can call other applications over HTTP, and services that are hosted in the cluster. These are its
-*callees*. Each HTTP call and each hosted service works in a database transaction of its own, whose writes remain
-invisible until the whole transaction commits. So if one call creates an order and the next call looks it up, the second
-gets a wrong answer without any error. The caller cannot know whether one call depends on another, so it assumes so.
+A transaction can call other applications over HTTP, and services that are hosted in the cluster. Each HTTP call and
+each hosted service works in a database transaction of its own, whose writes remain invisible until the whole
+transaction commits. So if one call creates an order and the next call looks it up, the second gets a wrong answer
+without any error. The caller cannot know whether one call depends on another, so it assumes so.
 
 Invariant: a transaction does not commit if one call has written, and another call that ran at the same time or later
-went to the same HTTP service or used the same database. The caller's own *branch*, which is its work in one database,
-counts like a call that lasts from its first use until the commit. Calls are exempt if the application has declared them
-independent, by making them in one `independent_calls()` block.
+went to the same HTTP service or used the same database. The caller's own branch counts like a call that lasts from its
+first use until the commit. Calls are exempt if the application has declared them independent, by making them in one
+`independent_calls()` block.
 
-The check relies on *votes*. A vote is the report of a callee or a branch that it is ready to commit. It lists the
-branches that were prepared, which show where the voter has written, and the databases that were only read. A callee's
-vote also covers the calls that it has made in turn. Each process checks only its own calls, so two calls in different
-processes are compared by the closest caller that they have in common.
+The check relies on votes. A vote lists the branches that were prepared, which show where the voter has written, and the
+databases that were only read. A callee's vote also covers the calls that it has made in turn. Each process checks only
+its own calls, so two calls in different processes are compared by the closest caller that they have in common.
 """
 
 from __future__ import annotations

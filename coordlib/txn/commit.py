@@ -1,16 +1,14 @@
 """
 The initiator's side of a commit or an abort: the order of the steps, and the reaction to each answer.
 
-The *initiator* is the process that began the transaction. It runs `commit_gen` or `abort_gen` when the transaction's
-block ends. These generators do no I/O themselves, but yield each step and receive its result.
+The initiator runs `commit_gen` or `abort_gen` when the transaction's block ends. These generators do no I/O themselves,
+but yield each step and receive its result.
 
-The *participants* are the initiator's own databases, and the services and applications that it has called. The
-transaction's work in one database is a *branch*. Its writes to the cluster's own data, such as maps, are in
-`tx.change`. DECIDE is the entry in the replicated log that applies those writes, and so commits the transaction.
-RESOLVE is the entry that aborts it, unless DECIDE came first. A *gtid* is the id of a transaction, and a *bqual* is the
-id of a branch.
+The transaction's writes to the cluster's own data, such as maps, are in `tx.change`. DECIDE is the entry in the
+replicated log that applies those writes, and so commits the transaction. RESOLVE is the entry that aborts it, unless
+DECIDE came first.
 
-A participant answers PREPARE with its *vote*. Unless it refuses, `participant.prepared` then lists the branches that it
+A participant answers PREPARE with its vote. Unless it refuses, `participant.prepared` then lists the branches that it
 has prepared. If it has written nothing, it votes READ_ONLY and ends at once, and the list is empty.
 
 There are three ways to commit::
@@ -422,7 +420,7 @@ def _pin_and_check_locks_gen(tx: TransactionRecord, context: CommitContext) -> O
     """
     Check that the transaction still holds its locks, just before it commits.
 
-    Each lock has to be *pinned*, so that it does not pass to its next holder while a branch is unfinished. In a sharded
+    Each lock has to be pinned, so that it does not pass to its next holder while a branch is unfinished. In a sharded
     cluster, each shard has its own log, and DECIDE pins only the locks of the shard that receives it. For those,
     `lock.shard` is None. The locks on other shards are pinned here.
 
@@ -606,7 +604,7 @@ def _send_outcome_once_gen(
     """
     Send the outcome to `participants`, and return the participants that have not finished yet.
 
-    Any branch that did not end as decided, for example because an operator rolled it back, has a *heuristic* outcome.
+    Any branch that did not end as decided, for example because an operator rolled it back, has a heuristic outcome.
     Its bqual and that outcome are appended to `heuristics`.
     """
     phase = "apply" if commit else "rollback"

@@ -1,9 +1,8 @@
 """
 Exporting a transaction with a request, for example over HTTP: the header, the vote, and the caller's side.
 
-The caller attaches a signed *header* to its request, which lets the called application, the *callee*, join the
-transaction. The callee prepares its work for two-phase commit, and attaches a signed *vote* to its response. The vote
-says whether the callee can commit. DECIDE is the entry of the replicated log that commits the transaction::
+The caller attaches a signed *header* to its request, which lets the callee join the transaction. The callee prepares
+its work for two-phase commit, and attaches a signed vote to its response::
 
     caller ──request with a header──▶ any process of the callee: runs its handler, prepares
            ◀──response with a vote───
@@ -11,12 +10,11 @@ says whether the callee can commit. DECIDE is the entry of the replicated log th
            ──COMMIT or ABORT, through the cluster──▶ the process that has voted
 
 The last message is the same as for a hosted service (see `coordlib.txn.service`). It is addressed to the voter's
-*session*, the cluster's record that the process is alive.
+session.
 
-A *branch* is a transaction's work in one database. A *gtid* names a transaction, and a *bqual* one of its branches. A
-proxy may deliver a request twice, late, or without its response, so each *execution* of a request gets a random number,
-which is part of its bquals. Such a branch commits only if DECIDE lists it, which means that the caller has received the
-vote of that very execution.
+A proxy may deliver a request twice, late, or without its response, so each *execution* of a request gets a random
+number, which is part of its bquals. A branch of an execution commits only if DECIDE lists it, which means that the
+caller has received the vote of that very execution.
 
 `seal` and `unseal` sign and verify the two messages. A `Callee` stands for the call in the caller's transaction, and a
 `Listener` lets a callee learn the outcome. The package `api.transactions` puts these parts together.

@@ -7,16 +7,11 @@ An ORM joins the current transaction automatically, so its adapter in `coordlib.
 * The adapter implements `FrameworkResource`, `FrameworkBranch` and `OrmSessions`.
 * The transaction's side implements `TransactionFinder` and `CurrentTransaction`.
 
-Terms:
+A *session* is an ORM's session here, such as SQLAlchemy's. One transaction at a time *owns* it, and another may use it
+next.
 
-* A *resource* is a database that is registered with a cluster object, such as a `Cluster`. A *branch* is one
-  transaction's work in a resource, and to *enlist* a resource is to begin a branch in it.
-* A *session* is an ORM's session here, such as SQLAlchemy's. One transaction at a time *owns* it, and another may use
-  it next.
-* A *callee* is a process that has joined another application's transaction, to serve an HTTP request or a call of a
-  hosted service. When its work is done it *votes* on whether it can commit, and it learns the outcome later.
-* A *hook* is a function that the application registers to run after the outcome. It may run on another thread, so
-  `HookState` and `Origin` carry values such as the current tenant from its registration to its execution.
+A hook may run on another thread, so `HookState` and `Origin` carry values such as the current tenant from its
+registration to its execution.
 """
 
 from __future__ import annotations

@@ -1,13 +1,11 @@
 """
 The names of transactions (gtid) and branches (bqual), in binary form and in the text forms that databases use.
 
-A *branch* is a transaction's work in one database, or *resource*. The terms come from X/Open XA: a *gtid* is a global
-transaction id, and a *bqual* is a branch qualifier. After a crash, recovery has only the name of a prepared branch to
-go on, so the names say which cluster, transaction and resource the branch belongs to. A *tag* is a short hash that
-stands for a cluster, a resource or a node in such a name.
+Both terms come from X/Open XA. After a crash, recovery has only the name of a prepared branch to go on, so the names
+say which cluster, transaction and resource the branch belongs to. A *tag* is a short hash that stands for a cluster, a
+resource or a node in such a name.
 
-The *initiator*, which is the process that began the transaction, creates (*mints*) the gtid. It has 16 bytes,
-big-endian, so gtids sort by age:
+The initiator mints the gtid. It has 16 bytes, big-endian, so gtids sort by age:
 
 ======  ====  ==========================================================
 offset  size  field
@@ -17,15 +15,12 @@ offset  size  field
 14      2     counter
 ======  ====  ==========================================================
 
-*Transaction time* is the clock of the replicated log. A *session* is the cluster's record that a process is alive.
-
 A transaction gets a gtid only when a database or a service takes part. If it fails without one, it gets a *local id*,
 which connects its error with the log and the trace of its process. That is the byte 255 followed by 15 random bytes.
 
 A bqual names one branch within its transaction. It has 9 bytes, and two optional parts that its flags announce:
 
-* `EXECUTION` marks a branch of a *callee*, such as an application that has joined the transaction over HTTP. Its
-  request may be delivered twice, so each *execution* gets a random number.
+* `EXECUTION` marks a branch of a callee. Its request may be delivered twice, so each *execution* gets a random number.
 * `EVIDENCE` marks data that the resource has appended while preparing, such as PostgreSQL's transaction number.
 
 ======  ====  ==========================================================

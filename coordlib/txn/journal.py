@@ -3,7 +3,7 @@ The journal, which stores the prepared work of services that have no database of
 
 In two-phase commit, a participant that has voted YES must still be able to commit after a crash. A database sees to
 that itself. For any other service, `journal_resource` keeps a `JournalRecord` here until the service has finished. The
-record is identified by a *gtid*, the id of the transaction, and a *bqual*, the id of the service's branch within it.
+record is identified by the gtid and the bqual of the service's branch.
 
 The journal is stored in ``participants.db``, a key-value file (see `storage.database`). The key `id` holds a random
 number that identifies the journal. Each other key is CBOR [gtid, bqual], and its value is the `JournalRecord` in CBOR.

@@ -11,8 +11,7 @@ The outcome is durable before the handler receives it, and the record is removed
 crash between those steps the handler runs again, so its `commit` and `abort` must be idempotent.
 
 The commit protocol drives a `JournalBranch`, which is one transaction's work in the service. After a failure, recovery
-finds the prepared branches through a `JournalResource`, just as it finds those of a database. A branch is identified by
-its *gtid*, the id of the transaction, and its *bqual*, the name of the branch within that transaction.
+finds the prepared branches through a `JournalResource`, just as it finds those of a database.
 """
 
 from __future__ import annotations

@@ -2,13 +2,12 @@
 Checking and pinning a transaction's locks during its commit.
 
 A transaction may only commit while it holds its locks. The next holder of a lock must also see the transaction's
-writes, so the lock must not pass on until every *branch*, which is the transaction's work in one database, has
-finished. To *pin* a lock is to make the cluster hold it back until then, even if its holder releases it or dies.
-`commit` and `service_branches` use this module for both purposes.
+writes, so the lock must not pass on until every branch has finished. Pinning makes the cluster hold the lock back until
+then, even if its holder releases it or dies. `commit` and `service_branches` use this module for both purposes.
 
 There are two ways to check that a lock is held. The cluster can check a *guard*, which is the lock's name and fencing
 token. The holder can also check on its own clock that its right to the lock has not run out. Which is used depends on
-the *decision*, the log entry that commits the transaction, and on the *shard* whose log has that entry:
+the decision, and on the shard whose log records it:
 
 * If the lock is on the same shard, the decision itself checks the guard and pins the lock.
 * If the lock is on another shard, or a called service holds it, `pin_gen` checks the guard and pins the lock once the

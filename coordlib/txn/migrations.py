@@ -1,20 +1,19 @@
 """
 How long a schema migration waits for a prepared branch.
 
-A *branch* is a transaction's work in one database. Once it has prepared for two-phase commit, it keeps its database
-locks until it is committed or rolled back, and those locks can block a migration. If the *initiator*, the process that
-began the transaction, has died, then *recovery* finishes the branch in the background. `api.transactions.migrations`
-waits for that, and uses a `BranchWait` to decide when to stop waiting for a branch that is still prepared:
+A prepared branch keeps its database locks until it is committed or rolled back, and those locks can block a migration.
+If the initiator has died, then recovery finishes the branch in the background. `api.transactions.migrations` waits for
+that, and uses a `BranchWait` to decide when to stop waiting for a branch that is still prepared:
 
 * The branch is *live*: its initiator is still working on the transaction, and will finish the branch itself. The
   migration can begin. The cluster takes a dead initiator for alive until its session expires, so this is only certain
   once the branch has been undecided for longer than the session TTL.
 * The branch is *overdue*: recovery has had `PATIENCE_MS` and has not finished it. The migration fails.
 
-A *callee*, such as an application that has joined the transaction over HTTP, prepares at the end of its request, so its
-branch may rightly stay prepared for the transaction's whole timeout. Such a branch therefore gets a *grace period* of
-that length, during which it is not overdue. The grace period ends early if recovery reports that the branch is stuck
-for any reason other than a missing decision.
+A callee that has joined over HTTP prepares at the end of its request, so its branch may rightly stay prepared for the
+transaction's whole timeout. Such a branch therefore gets a *grace period* of that length, during which it is not
+overdue. The grace period ends early if recovery reports that the branch is stuck for any reason other than a missing
+decision.
 """
 
 from __future__ import annotations

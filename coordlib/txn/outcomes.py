@@ -1,11 +1,10 @@
 """
 Transaction outcomes in a sharded cluster. This module makes all shards appear as one log to the rest of `coordlib.txn`.
 
-Each *shard* has a replicated log of its own. A transaction is committed by one log entry, DECIDE, which goes to the
-shard that holds the transaction's maps, because it carries the writes to those maps. Recovery knows only the *gtid*,
-the transaction's id, and that does not name the deciding shard, because databases receive the gtid before the shard is
-known. A query for an outcome therefore goes to all shards. So does RESOLVE, the command that aborts a transaction if it
-is still undecided.
+A transaction is committed by one log entry, DECIDE, which goes to the shard that holds the transaction's maps, because
+it carries the writes to those maps. Recovery knows only the gtid, and that does not name the deciding shard, because
+databases receive the gtid before the shard is known. A query for an outcome therefore goes to all shards. So does
+RESOLVE, the command that aborts a transaction if it is still undecided.
 
 The `ALL_*` constants at the end of this module are the destinations of such requests, for use as `Request.to`. Each has
 a function that merges the shards' replies into one.
@@ -80,9 +79,9 @@ def _merge_outcomes(replies: Replies) -> list[Any]:
     merged = max(replies, key=lambda reply: _precedence(TxVerdict.from_fields(reply)))
     is_report = len(merged) > len(TxVerdict._fields)
     if is_report:
-        # The initiator, the process that began the transaction, counts as alive while the session that the gtid names
-        # is open. That session belongs to shard 0, so only the reply of that shard can be trusted. It may be missing
-        # after a commit, which ends the wait for the other shards, but recovery then no longer needs the field.
+        # The initiator counts as alive while the session that the gtid names is open. That session belongs to shard 0,
+        # so only the reply of that shard can be trusted. It may be missing after a commit, which ends the wait for the
+        # other shards, but recovery then no longer needs the field.
         merged[_IS_INITIATOR_ALIVE] = replies[0][_IS_INITIATOR_ALIVE]
     return merged
 

@@ -1,15 +1,12 @@
 """
 The interface between the commit protocol and the participants of a transaction.
 
-A *participant* is anything that must commit or roll back with a transaction. It is either a *branch*, which is the
-transaction's work in one database of this process (`LocalParticipant`), or a service in another process, which has
-branches of its own (`coordlib.txn.remote_participant.RemoteParticipant`). A *bqual* is the name of a branch. `commit`,
-`service_branches` and `recovery` treat both kinds alike, mostly through `prepare_all_gen` and `finish_all_gen`.
+A participant is either a branch in a database of this process (`LocalParticipant`), or a service in another process,
+which has branches of its own (`coordlib.txn.remote_participant.RemoteParticipant`). `commit`, `service_branches` and
+`recovery` treat both kinds alike, mostly through `prepare_all_gen` and `finish_all_gen`.
 
-Two-phase commit first asks each participant to *prepare*, and its answer is its *vote*. The *decision*, an entry of the
-replicated log, then lists the prepared branches. Finally each participant *finishes*, by committing or rolling back,
-and the log may *forget* its branches. A branch has a *heuristic* outcome if it did not end as decided, for example
-because an operator rolled it back by hand.
+Two-phase commit first asks each participant for its vote. The decision then lists the prepared branches. Finally each
+participant finishes, and the log may forget its branches.
 
 A participant does no I/O itself. For each phase, it has one method that returns a *step*, and another that interprets
 the step's result. A step is a `Request` to another process, or a `Do` that wraps a call of a database driver. This lets

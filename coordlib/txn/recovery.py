@@ -1,9 +1,8 @@
 """
 Recovery of prepared branches whose initiator has died or could not reach them.
 
-A *branch* is a transaction's work in one database, or *resource*. Once it has prepared, it holds its locks until it is
-told to commit or roll back. Normally the *initiator*, which began the transaction, does that, after it has recorded the
-commit in the replicated log. A *gtid* identifies a transaction, and a *bqual* identifies one of its branches.
+A prepared branch holds its locks until it is told to commit or roll back. Normally the initiator does that, after it
+has recorded the commit in the replicated log.
 
 There are three ways to take over from the initiator:
 
@@ -185,10 +184,9 @@ def _recover_branch_gen(
     """
     Finish a prepared branch and return None, or return the reason why it remains in doubt.
 
-    A branch normally ends as its transaction did. The branch of a *callee*, a process that has joined the transaction
-    to serve a request such as one over HTTP, needs more care, because that request may have been executed twice. It
-    commits only if the decision lists it. If the transaction has committed and the branch is *unlisted*, there are two
-    explanations:
+    A branch normally ends as its transaction did. The branch of a callee needs more care, because the request that it
+    served may have been executed twice. It commits only if the decision lists it. If the transaction has committed and
+    the branch is *unlisted*, there are two explanations:
 
     * The initiator never received its vote, so it must be rolled back.
     * It has committed and the log has stopped listing it, but its database has then failed over and lost that commit.

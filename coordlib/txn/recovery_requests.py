@@ -4,9 +4,8 @@ The requests that recovery sends to the replicated log.
 They ask for a transaction's outcome, ask whether a process is alive, and report how a branch has ended. Each takes a
 `Recovery`, which supplies the clock and the timeout. See `recovery` for an overview.
 
-A *gtid* is the id of a transaction. A *branch* is its work in one database, and is named by a *bqual*. The process that
-began the transaction, its *initiator*, commits it with the command DECIDE. Any process can abort it with RESOLVE.
-Whichever command reaches the log first determines the outcome.
+The initiator commits a transaction with the command DECIDE. Any process can abort it with RESOLVE. Whichever command
+reaches the log first determines the outcome.
 """
 
 from __future__ import annotations
@@ -136,8 +135,7 @@ def outcome_gen(
 
     Args:
         bqual: The branch in doubt.
-        deadline_ms: The transaction's deadline in *transaction time*, which is the log's own clock, or None to use the
-            maximum lifetime.
+        deadline_ms: The transaction's deadline in transaction time, or None to use the maximum lifetime.
 
     Raises:
         CoordError: The cluster is currently unreachable.

@@ -1,16 +1,14 @@
 """
 The sweep: recovery that starts from the replicated log, and looks for branches that were never reported as finished.
 
-A *branch* is a transaction's work in one *resource*: a database, or the journal file of a service. It is identified by
-a pair (gtid, bqual), the ids of the transaction and of the branch.
+The resource of a branch is a database, or the journal file of a service.
 
 The log keeps track of a branch in two ways until it receives that report. It lists each branch of a committed
-transaction as *pending*. A branch also *pins* its transaction's locks, so that they do not pass to their next holders.
-If the process that should send the report dies, a sweep checks the branch and sends the report instead.
+transaction as pending. A branch also pins its transaction's locks. If the process that should send the report dies, a
+sweep checks the branch and sends the report instead.
 
-A sweep also handles `Listener` branches. A *callee*, an application that has joined the transaction, is only sent the
-outcome if it has a prepared branch. So if it needs the outcome, for example for its hooks, it adds a listener: an empty
-branch that exists only in memory.
+A sweep also handles `Listener` branches. A callee is only sent the outcome if it has a prepared branch. So if it needs
+the outcome, for example for its hooks, it adds a listener: an empty branch that exists only in memory.
 
 The destinations `ALL_*` send a query to every shard of the cluster, and merge the replies.
 """

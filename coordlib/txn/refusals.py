@@ -2,8 +2,7 @@
 Refusals: errors that also abort the transaction, because the application may catch them or never read them.
 
 When coordlib refuses to do something inside a transaction, raising an error is not enough: the transaction must also be
-*doomed*, which means marked as unable to commit, so that it cannot commit with part of its work missing. The error that
-reports this is a `TransactionRefused`.
+doomed, so that it cannot commit with part of its work missing. The error that reports this is a `TransactionRefused`.
 
 Some code raises an ordinary `UsageError` without knowing that it will abort a transaction. `as_refusal` converts such
 an error. The result is a `TransactionRefused`, but is also an instance of the original class, so that a handler such as
@@ -14,9 +13,8 @@ This module does not doom anything itself. Which function does depends on what t
 * `Scope.refuse` is the usual way. A `Scope` is the state that the code inside one transaction shares. The method logs
   the reason, dooms the transaction, and returns the error to raise. The ORM adapters reach it as
   `CurrentTransaction.refuse`, and a job in a thread pool as `PoolJob.refuse`.
-* `Scope.refuse_if_callee` is for a mistake that has changed nothing. The process that began the transaction may catch
-  the error and continue. A *callee*, which has joined a remote caller's transaction, is doomed, because its web
-  framework would otherwise hide the reason from that caller.
+* `Scope.refuse_if_callee` is for a mistake that has changed nothing. The initiator may catch the error and continue. A
+  callee is doomed, because its web framework would otherwise hide the reason from its caller.
 * `databases.outside.refusal` is for code that uses an ORM's session or connection, and may have no transaction at all.
 * `SharedConnection.refuse` also marks a SQLAlchemy connection as failed, so that its later statements are refused too.
 * Code that has only the transaction's record calls `Work.refuse`, and raises `TransactionRefused` itself.

@@ -4,9 +4,9 @@ The caller's side of a service that takes part in a transaction.
 A `RemoteParticipant` builds the requests for the service and interprets its replies, but does not send anything itself.
 `service` defines these messages.
 
-After its CALLs, the service is sent PREPARE. It replies with its *vote*, which lists the *branches* that it has
-prepared, one for each database. It is then sent COMMIT or ABORT. A transaction's only participant is instead sent a
-single COMMIT_1P, which commits in one phase. A *gtid* is the id of a transaction, and a *bqual* that of a branch.
+After its CALLs, the service is sent PREPARE. It replies with its vote, which lists the branches that it has prepared,
+one for each database. It is then sent COMMIT or ABORT. A transaction's only participant is instead sent a single
+COMMIT_1P, which commits in one phase.
 """
 
 from __future__ import annotations
@@ -184,8 +184,8 @@ class RemoteParticipant:
             if type(finished) is not list or not all(type(bqual) is bytes for bqual in finished):
                 raise RemoteProtocolError("malformed reply of a service")
             rows = checked_rows(heuristic_rows, bytes, str)
-            # A *heuristic* outcome is one that may differ from the decision, as after a rollback by hand. If this
-            # version does not know its name, it counts as HAZARD, which means that the outcome is unproven.
+            # If this version does not know the name of a heuristic outcome, it counts as HAZARD, which means that the
+            # outcome is unproven.
             heuristics = tuple((bqual, _FINISHES_BY_NAME.get(name, Finish.HAZARD)) for bqual, name in rows)
         except CallLost:
             return FinishResult(is_done=False)  # the connection broke, but the next attempt may take another route

@@ -5,9 +5,8 @@ To keep its connection pools from running dry, a process admits only a limited n
 at a time. Each needs a *slot*, which is its permission to run, and sets aside a connection in each pool that it uses.
 `api.transactions.admission` does the waiting and calls this module, which only keeps the state.
 
-A transaction that this process has begun, as its *initiator*, normally waits for a slot when it first reaches a
-database. A *joined request* is an HTTP request that this process serves as a *callee*, within its caller's transaction.
-It waits for a slot at the start, when it arrives. If it then does not use a database soon, it gives the slot up again,
+A transaction that this process has begun normally waits for a slot when it first reaches a database. A joined request
+waits for a slot at the start, when it arrives. If it then does not use a database soon, it gives the slot up again,
 because it may be waiting for a lock or a slow API. `SlotState` tracks the slot::
 
         ┌────────────────────────── granted at the start ──────────────────────────┐

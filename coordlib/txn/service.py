@@ -1,10 +1,9 @@
 """
 The messages between a service and its caller: calls, and the steps of two-phase commit.
 
-A *service* is an object that a process hosts for other processes to call. After its calls, the caller asks the service
-to prepare its *branches*, which are its work in each database. The reply is the service's vote. Once the replicated log
-has decided the transaction, the caller sends the outcome. `remote_participant` has the caller's side of this exchange,
-and `service_branches` has the service's side.
+After its calls, the caller asks the service to prepare its branches, one in each database. The reply is the service's
+vote. Once the replicated log has decided the transaction, the caller sends the outcome. `remote_participant` has the
+caller's side of this exchange, and `service_branches` has the service's side.
 
 On the wire, the body of a call is the CBOR array ``[1, verb, service, gtid, branch_number, seq, deadline_ms, operation,
 payload, may_wait]``. The reply is ``[1, status, payload]``, to which a vote may add `ServiceReply.databases_read`. The

@@ -1,10 +1,10 @@
 """
 The participant's side of the commit protocol: services of this process in other applications' transactions.
 
-The *initiator*, which began a transaction, calls a service that this process hosts. Later it sends PREPARE, to which
-the service replies with its *vote*, and then COMMIT or ABORT. If the service is the only participant, COMMIT_1P
-replaces both steps. `coordlib.txn.service` defines these messages, which may be late, repeated or lost. If the outcome
-does not arrive, the service asks the *log*, which is the cluster's replicated log.
+The initiator calls a service that this process hosts. Later it sends PREPARE, to which the service replies with its
+vote, and then COMMIT or ABORT. If the service is the only participant, COMMIT_1P replaces both steps.
+`coordlib.txn.service` defines these messages, which may be late, repeated or lost. If the outcome does not arrive, the
+service asks the replicated log.
 
 One transaction's work in one service is a `ServiceBranch`, here just *branch*. Its work in a single database is always
 called a *database branch*. A branch goes through these states::
@@ -14,16 +14,14 @@ called a *database branch*. A branch goes through these states::
        │        ├─ NO, READ_ONLY ─────────────────────▶ │   a repeated one gets the same reply
        ├─COMMIT_1P, ABORT, timeout ───────────────────▶ ┘
 
-A *callee* that joins a transaction for a single request, for example over HTTP, has a branch too. It receives no CALL
+A callee that joins a transaction for a single request, for example over HTTP, has a branch too. It receives no CALL
 or PREPARE, but votes at the end of the request.
 
 These terms are used below:
 
-* A *gtid* is the id of a transaction, and a *bqual* is the name of a database branch.
 * A branch's own *participants* are its database branches, and the services and callees that it has called.
-* A vote of *YES* is a reply with the status VOTED. A *doomed* branch is still running, but can only vote against the
-  commit. Its *veto* is the first refusal by coordlib or by a callee, and is reported before any later error.
-* The *hooks* are the application's functions that wait for the outcome, such as those of `on_commit`.
+* A vote of *YES* is a reply with the status VOTED. A doomed branch can only vote against the commit. Its *veto* is the
+  first refusal by coordlib or by a callee, and is reported before any later error.
 * A service that the initiator calls directly gets its branch number from the initiator. Any other branch, such as a
   callee's, has a random number (`has_random_number`). If its request is delivered twice, the number tells the two
   executions apart.
@@ -735,7 +733,7 @@ def _secure_locks_gen(branch: ServiceBranch, prepared: list[BranchKey]) -> OpGen
     """
     Check that the branch still holds its locks, and pin them. Return the error if that fails.
 
-    A *pinned* lock does not pass to its next holder until the database branches in `prepared` have finished.
+    A pinned lock does not pass to its next holder until the database branches in `prepared` have finished.
     """
     # A connection outside the transaction holds an advisory lock of the database, which it could release before the
     # prepared writes are visible.

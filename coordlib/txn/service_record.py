@@ -1,12 +1,10 @@
 """
 The record of a service branch, which is the work that one transaction does in one service of this process.
 
-The *initiator* is the process that began the transaction, and a *callee* is an application that has joined it, for
-example over HTTP. A callee gets a service branch for each request.
+A callee gets a service branch for each request.
 
-A service branch has *participants* of its own: the services and applications that it calls, and its *database
-branches*. A database branch is its work in one database, and has a name called a *bqual* (see `gtid`). The module
-`service_branches` runs the commit protocol on these records.
+A service branch has participants of its own: the services and applications that it calls, and its database branches.
+The module `service_branches` runs the commit protocol on these records.
 """
 
 from __future__ import annotations
@@ -85,8 +83,8 @@ class ServiceBranch(Work):
         # -- while it is ACTIVE
         self.locks: ServiceLocks | None = None  # those that the handlers have acquired; held until the branch ends
         self.has_conflict = False  # it must abort because of a conflict with another transaction
-        # A session is the cluster's record that a process is alive. These are the sessions of the initiator, of the
-        # process that called the service, and of this process. If one ends, the branch can no longer be asked to vote.
+        # These are the sessions of the initiator, of the process that called the service, and of this process. If one
+        # ends, the branch can no longer be asked to vote.
         self.sessions: set[int] = set()
         self.check_sessions_from_ms = 0  # when to start checking whether `sessions` have ended
 

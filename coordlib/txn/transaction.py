@@ -1,9 +1,9 @@
 """
 The initiator's record of a transaction, and the states that the transaction goes through.
 
-The *initiator* is the process that begins and commits a transaction. `coordlib.api` fills in its `TransactionRecord`
-while the application works, and `commit` then runs the commit protocol on it. The parts that a callee needs as well are
-in the base class, in `work`. The invariants of transactions are in docs/internals/transaction-protocol.md.
+`coordlib.api` fills in the initiator's `TransactionRecord` while the application works, and `commit` then runs the
+commit protocol on it. The parts that a callee needs as well are in the base class, in `work`. The invariants of
+transactions are in docs/internals/transaction-protocol.md.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ class State(Enum):
     The state of a transaction from its initiator's point of view.
 
     A successful two-phase commit goes through ACTIVE, PREPARING, DECIDING, COMMITTED and ENDED. Its participants vote
-    while it is PREPARING. While it is DECIDING, it sends the *decision*, the entry of the replicated log that commits
-    or aborts it. A transaction with one participant and nothing else needs no decision, and commits in ONE_PHASE.
+    while it is PREPARING. While it is DECIDING, it sends the decision to the replicated log. A transaction with one
+    participant and nothing else needs no decision, and commits in ONE_PHASE.
     """
 
     ACTIVE = "active"

@@ -1,9 +1,8 @@
 """
 The batches of a projection into a database, whose handlers may write only through the cursor that they are given.
 
-A *projection* keeps a *view*, such as a table, up to date by passing a stream's events to the application's handlers,
-one batch at a time. Each batch is one database transaction. A write on any other connection commits separately, so it
-would be repeated whenever its batch is retried.
+A projection passes events to the application's handlers one batch at a time. Each batch is one database transaction. A
+write on any other connection commits separately, so it would be repeated whenever its batch is retried.
 
 `api.consumers.tables` therefore runs each batch inside `only_writing_through`. Code that is about to write calls
 `running_batch` to find out whether it is in a batch.

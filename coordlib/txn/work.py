@@ -1,12 +1,8 @@
 """
 One process's share of a transaction: its deadline, its participants, and the reasons why it cannot commit.
 
-The *initiator* is the process that begins and commits a transaction. A *callee* is a process that joins it to serve a
-call, either to a hosted service or, for example, over HTTP. `Work` is what both of them record while the application
-runs. This module does no I/O apart from logging.
-
-A *branch* is the transaction's work in one database. As in X/Open XA, the id of a transaction is its *gtid*, and the
-name of a branch within it is its *bqual*.
+`Work` is what both an initiator and a callee record while the application runs. This module does no I/O apart from
+logging.
 """
 
 from __future__ import annotations
@@ -57,9 +53,9 @@ class Work(ABC):
 
     This is a `TransactionRecord` on the initiator, and a `ServiceBranch` on a callee.
 
-    A transaction is *doomed* if it is still running, but can no longer commit. The application may catch or wrap the
-    error that doomed it, so two causes are kept for the report of the abort. The *veto* is the first refusal by
-    coordlib or a callee. The *fault* is the first timeout or failure of a callee.
+    The application may catch or wrap the error that doomed a transaction, so two causes are kept for the report of the
+    abort. The *veto* is the first refusal by coordlib or a callee. The *fault* is the first timeout or failure of a
+    callee.
 
     To record a problem, choose a method by what has happened:
 
@@ -98,8 +94,8 @@ class Work(ABC):
 
         # -- locks
         self.advisory_locks = AdvisoryLocks()  # the session-level database locks that the application has used
-        # Whether the cluster may have *pinned* locks for the transaction, which keeps them from passing to their next
-        # holders. If so, this process must report each finished branch at once, to free the locks.
+        # Whether the cluster may have pinned locks for the transaction. If so, this process must report each finished
+        # branch at once, to free the locks.
         self.has_pins = False
 
         # -- ORMs

@@ -1,8 +1,10 @@
 """
 The wire protocol, which turns messages between nodes into frames and back.
 
-A *frame* is the string of bytes that a transport carries. To *seal* a batch of messages is to encrypt and authenticate
-it, so that only the intended peer can read it, and any change to it is detected.
+To *seal* a batch of messages is to encrypt and authenticate it, so that only the intended peer can read it, and any
+change to it is detected. To *open* it is the reverse. A *session* is the pair of keys that one handshake yields, one
+for each direction, except in `messages.py`, where it is a client's session. A *kid* is the id of a key. An *epoch* is
+the set of keys that comes from one cluster secret. A node has several epochs while the secret is rotated.
 
 Start reading at `messages.py`, which lists the messages (Raft's own are in `raft/messages.py`). On its way to the
 transport, a message passes through these modules:

@@ -3,9 +3,6 @@ The errors that are raised for invalid frames from a peer.
 
 Each class has its own `code`, under which the receiver counts the error (see the table in docs/internals/formats.md).
 The input is dropped, and the connection stays open.
-
-A *session* is the pair of keys that one handshake yields, and to *seal* a frame is to encrypt and authenticate it with
-one of them. An *incarnation* is a random number that identifies one run of a node's process.
 """
 
 from __future__ import annotations

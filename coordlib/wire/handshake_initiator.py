@@ -4,11 +4,11 @@ The side of the handshake that opens the connection. handshake.py describes the 
 `node.network` has an `Initiator` for each connection that it opens. Once the handshake has yielded a `Channel`, it
 passes each frame that begins with `Channel.prefix` straight to that channel, and only other frames to the `Initiator`.
 
-A channel has a *sealer* that encrypts outgoing frames, and an *opener* that decrypts incoming ones. Each has a *kid*
-(key id), which the frames carry to name their key. In this module, a *session* is the lifetime of one channel.
+A channel has a *sealer* that encrypts outgoing frames, and an *opener* that decrypts incoming ones. Each has a kid,
+which the frames carry to name their key.
 
-A *rekey* is another handshake on the same connection, which replaces the channel. An *epoch* is the set of keys that
-comes from one cluster secret. A node has several while the secret is rotated, and tries another if one is refused.
+A *rekey* is another handshake on the same connection, which replaces the channel. While the secret is rotated, a node
+tries another epoch if one is refused.
 """
 
 from __future__ import annotations
@@ -271,7 +271,7 @@ class Initiator:
             raise WrongPeer(f"node {node!r} answers, but is not a member of the cluster")
 
     def _receive_hint(self, frame: bytes) -> Rejected | RehelloWanted:
-        """Process a *hint*, an unauthenticated frame: REHELLO asks for a new HELLO, and REJECT refuses one."""
+        """Process a hint, an unauthenticated frame: REHELLO asks for a new HELLO, and REJECT refuses one."""
         if frame[HEAD_SIZE] == _REHELLO_FIRST_BYTE:
             kind, kid = decode_fields(frame[HEAD_SIZE:], [int, bytes], "REHELLO")
             if kind != REHELLO or len(kid) != KID_SIZE:

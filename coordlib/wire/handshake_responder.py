@@ -97,7 +97,7 @@ class Responder:
     """
     The listening side of the handshake, shared by all incoming connections.
 
-    Each connection is identified by an opaque *route*. The responder keeps at most `routes_max` unfinished handshakes
+    Each connection is identified by an opaque route. The responder keeps at most `routes_max` unfinished handshakes
     and `routes_max` counters of refused frames. At the limit, the oldest is evicted.
 
     Args:

@@ -2,8 +2,8 @@
 Derivation of all keys, including client keys, from the cluster secret.
 
 An operator configures one secret, but a node needs separate keys for the transport's encryption (CURVE), for its own
-handshake (handshake.py), and for signing transactions that are *exported* to another service. The keys of one secret
-form an *epoch*, and a node has several epochs while the secret is rotated. Start at `ClusterKeys.from_secrets`.
+handshake (handshake.py), and for signing transactions that are *exported* to another service. Start at
+`ClusterKeys.from_secrets`.
 
 The secret authenticates *the cluster*: any holder of it can pose as any node. A *client key* is a restricted substitute
 for the secret, which is limited by its `Claims`.
@@ -251,7 +251,7 @@ class EpochKeys:
 
 class ClusterKeys:
     """
-    The keys of one cluster, with one set of keys (an *epoch*) for each configured secret, newest first.
+    The keys of one cluster, with one epoch for each configured secret, newest first.
 
     Outgoing handshakes try the newest epoch first. Incoming handshakes may use any epoch.
 

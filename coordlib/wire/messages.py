@@ -1,8 +1,7 @@
 """
 The messages that nodes exchange, apart from Raft's own. This module contains only data definitions.
 
-A *member* is a node that stores the replicated log, and a *client* is the node inside an application's process. The
-messages are grouped by purpose, and each group explains its own terms.
+The messages are grouped by purpose.
 
 Every message is a NamedTuple, and `wire/schema.py` derives its decoder from the annotations. The order and meaning of
 the fields are part of the wire format; see docs/internals/formats.md. Messages do not name their sender, because the
@@ -65,10 +64,6 @@ __all__ = [
 
 
 # -- requests ----------------------------------------------------------------------------------------
-#
-# The *machine* is the state that results from applying the log. A *command* changes that state, and a *query* reads it.
-# A client's *session* is its registration with the cluster, which owns its locks, and expires unless the client sends
-# *keep-alives*.
 
 
 class RequestKind(IntEnum):
@@ -138,7 +133,7 @@ class ReplyStatus(IntEnum):
 
 NOTICE_ID: Final = 0
 """
-The request id of a *notice*, which is a `Reply` that answers no request. No request uses this id.
+The request id of a notice. No request uses this id.
 
 A notice with the status OK comes from the leader, and says that a lock has been granted to the session, or has been
 broken (taken away from it). Its body is CBOR [0, session, sequence, token, is_broken], where the 0 means success. The
@@ -207,7 +202,7 @@ class LogLine(NamedTuple):
 
 # -- membership --------------------------------------------------------------------------------------
 #
-# A *disk id* identifies a member's data directory, so that the other members notice when it has been wiped or replaced.
+# The disk id lets the other members notice when a member's data directory has been wiped or replaced.
 
 
 class Announce(NamedTuple):
@@ -299,7 +294,7 @@ class MemberStatus(NamedTuple):
 
 # -- snapshots and events ----------------------------------------------------------------------------
 #
-# *Events* are the records of streams. They are numbered by *position*, and are transferred separately from snapshots.
+# The events of streams are transferred separately from snapshots.
 
 
 class SnapshotChunk(NamedTuple):
@@ -475,9 +470,8 @@ class LocalReply(NamedTuple):
 
 # -- gossip ------------------------------------------------------------------------------------------
 #
-# *Eventual maps* bypass the log, and nodes exchange their changes directly. A *run* is one lifetime of a process, and
-# is identified by a random number. Each node numbers its changes in order, so a `Place`, which is a run and the number
-# of a change, says how far the changes of one node have been read.
+# Eventual maps bypass the log, and nodes exchange their changes directly. Each node numbers its changes in order, so a
+# `Place`, which is a run and the number of a change, says how far the changes of one node have been read.
 
 
 class GossipQuery(NamedTuple):
@@ -499,8 +493,7 @@ class GossipReply(NamedTuple):
     """
     The reply to a `GossipQuery`, with a batch of changes and the place at which the next query should continue.
 
-    A change is *safe* once it is on a member's disk or in etcd. A *flush* is a client's wait for its changes to be
-    safe.
+    `coordlib.node.gossip` explains flushes, and when a change is safe.
     """
 
     number: int  # of the query

@@ -11,11 +11,11 @@ the child (see `coordlib.system.fork.register`), so that peers notice when the p
 A connection is identified in one of two ways, depending on which side opened it, as with ZeroMQ's DEALER and ROUTER:
 
 * One that this side has opened has a positive id, which methods and events call `connection` (`connect`, `send`).
-* One that a peer has opened has a *route* (`reply`), an opaque value that is only valid while that connection lasts.
+* One that a peer has opened has a route (`reply`), an opaque value that is only valid while that connection lasts.
   Events about such a connection have 0 as their `connection`.
 
-An *endpoint* is an address to listen at or connect to, such as `tcp://10.0.0.1:7400`. In this module, a *handshake* is
-the transport's own check of keys. The node performs another one afterwards, inside the frames (handshake.py).
+In this module, a *handshake* is the transport's own check of keys. The node performs another one afterwards, inside the
+frames (handshake.py).
 
 The implementations are separate packages in `transports/`: `coordlib_zmq` for real networks, and `coordlib_memory` for
 clusters within one process. Other packages can provide one through the entry-point group `coordlib.transports`.

@@ -5,8 +5,8 @@ The memory transport, which puts frames directly into the inbox of another trans
 
 * A *port* is the part of a transport that other transports can reach. It holds the *inbox* of events for `poll`.
 * A *link* is a connection from the port of the *dialler*, which called `connect`, to that of the *acceptor*, which
-  called `bind`. The dialler knows the link by a positive `connection` id. The acceptor knows it by a byte string, the
-  *route*, and its events have 0 as their `connection`.
+  called `bind`. The dialler knows the link by a positive `connection` id. The acceptor knows it by its route, and its
+  events have 0 as their `connection`.
 * The *hub* stands in for the network, and is the only global state. Its lock guards all ports and links. `wake` does
   not take that lock, and `poll` does not hold it while it waits.
 

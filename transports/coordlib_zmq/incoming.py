@@ -4,9 +4,8 @@ The listeners of the transport's ROUTER socket, and the connections that peers o
 libzmq accepts connections on its own thread, and cannot close a single one of them. The transport therefore follows
 libzmq's reports, and keeps a `RawConnection` for the operating system's socket underneath each connection.
 
-The reports identify a connection by its descriptor, whereas frames carry its *route*, the byte string by which the
-ROUTER socket addresses the peer. The transport links the two when a frame arrives. Until then, the peer is a
-*stranger*, whose connection may be closed to make room.
+The reports identify a connection by its descriptor, whereas frames carry its route. The transport links the two when a
+frame arrives. Until then, the peer is a stranger, whose connection may be closed to make room.
 
 A flood of connections can generate reports faster than Python handles them. We cannot skip any, because the system
 reuses descriptors. The queue of reports is therefore bounded, which makes libzmq wait before it accepts more

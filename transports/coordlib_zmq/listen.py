@@ -1,8 +1,8 @@
 """
 Parsing of endpoints, and the sockets that listen at them.
 
-`ZmqTransport` uses these functions to bind and to connect. An *endpoint* is an address such as `tcp://10.0.0.1:7400`,
-or `ipc:///run/app/node.sock` for a Unix socket. A variable called `where` holds an endpoint in parsed form.
+`ZmqTransport` uses these functions to bind and to connect. An endpoint is either a TCP address or a Unix socket, such
+as `ipc:///run/app/node.sock`. A variable called `where` holds an endpoint in parsed form.
 
 Listening is harder while the cluster secret is being changed (`secret=[new, old]`). With CURVE, ZeroMQ's encryption, a
 listener has one server key, and a peer that expects another key cannot connect to it. But at first some peers know only

@@ -4,8 +4,8 @@
 `Admin` and `AsyncAdmin` only run the generators (`*_gen`) at the end of this module, so that each operation is written
 once for both.
 
-A cluster can be split into *shards*, which are separate Raft groups, so some of the operations visit each shard in
-turn. A backup is fetched from a shard's leader in numbered *pieces*, one for each request.
+Some of the operations visit each shard in turn. A backup is fetched from a shard's leader in numbered *pieces*, one for
+each request.
 """
 
 from __future__ import annotations

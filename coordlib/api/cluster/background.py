@@ -5,8 +5,8 @@ Resuming background work after the thread or task that ran it has gone.
 (see `api.managed.Background`). The `Runtime`, which holds a cluster object's state in one process, uses this module to
 start that work again in two cases:
 
-* The runtime launches a new *driver* (the loop that talks to the cluster), for example in a forked child or after a
-  restart. It first marks all the work as paused, and resumes the work once the new driver has begun.
+* The runtime launches a new driver, for example in a forked child or after a restart. It first marks all the work as
+  paused, and resumes the work once the new driver has begun.
 * An event loop shuts down and cancels the work's task, as at the end of `asyncio.run`.
 
 Work that runs in a task needs an event loop, so it stays paused until the cluster object is next used in one.

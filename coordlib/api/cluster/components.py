@@ -1,5 +1,5 @@
 """
-The *components* of a cluster object: helpers that exist once per process, such as the transaction coordinator.
+The components of a cluster object: helpers that exist once per process, such as the transaction coordinator.
 
 Code that needs one calls `node.component(SomeClass)`, which looks the class up in a `Components`. That dictionary
 belongs to the `Runtime`, which holds the cluster object's state in one process, and closes the components at shutdown.

@@ -1,11 +1,11 @@
 """
 The databases and services that an application has declared, and their registration in the current process.
 
-An application *declares* a database (a *resource*) with `Cluster.resource`, and a service with `Cluster.participant`.
-To *register* either is to make it usable in this process, which needs a session with the cluster. Declarations usually
-run at import time, before there is a session, and they must also apply in forked children and after a restart. So the
-`Registrar` records each declaration. A registration that cannot be done immediately is *pending*. A background thread
-waits until the *driver*, the process's connection to the cluster, has a session, and then retries until it succeeds.
+An application *declares* a database with `Cluster.resource`, and a service with `Cluster.participant`. To *register*
+either is to make it usable in this process, which needs a session with the cluster. Declarations usually run at import
+time, before there is a session, and they must also apply in forked children and after a restart. So the `Registrar`
+records each declaration. A registration that cannot be done immediately is *pending*. A background thread waits until
+the driver has a session, and then retries until it succeeds.
 
 A service is not even pending until the application calls `host_services`. A forked child, or a cluster object that has
 been restarted, has to make that call again.

@@ -1,8 +1,8 @@
 """
 Starting and stopping the connections to all shards of a cluster together.
 
-A cluster may divide its data among several *shards*, each of which is a Raft group of its own. A cluster object has one
-*node* (a `ClusterNode`) for each shard, and each running node has a *driver*, the loop that talks to that shard.
+A cluster object has one node (a `ClusterNode`) for each shard, and each running node has a driver that talks to that
+shard.
 
 The application's cluster object holds the *first* node, that of shard 0. That node uses `Shards` to repeat each step of
 its own life cycle for the *others*. A client without a member only learns the number of shards when it first reaches

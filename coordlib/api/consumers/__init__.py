@@ -1,12 +1,17 @@
 """
 Consumers, which run application code for each event in the cluster's streams. There are two kinds:
 
-* `projections` keeps a *view*, which is data derived from the events, up to date. The view is in a replicated map or in
-  SQL tables (`views`, `tables`). `projection_worker` applies the events, after `view_checks` has found it safe.
+* `projections` keeps a view up to date. The view is in a replicated map or in SQL tables (`views`, `tables`).
+  `projection_worker` applies the events, after `view_checks` has found it safe.
 * `consumer_groups` divides the streams among several processes, which handle each event at least once.
   `group_state` describes what a group stores, and `group_worker` processes the events.
 
-A *worker* is the object that does a consumer's work in one process. The other modules serve both kinds of consumer:
+A *worker* is the object that does a consumer's work in one process. In one *round*, it processes some events, or waits
+briefly for them. Of the workers of a projection, the one that holds its lock does the work, and the others are
+*standbys*. A group divides the streams into *partitions*, and *parks* an event that has failed too often: it records
+the event and skips it.
+
+The other modules serve both kinds of consumer:
 
 * `runner` calls a worker in a loop, and backs off after an error. `worker` defines the interface between the two.
 * `hung_calls` notices when the application's code has not returned for too long.

@@ -1,8 +1,8 @@
 """
 The state that a consumer group stores in the cluster.
 
-The workers of a group share the work of handling events. Each stream belongs to one of 32 *partitions*, and each
-partition is processed by one worker at a time. A *position* is an integer that marks a place in the cluster's events.
+The workers of a group share the work of handling events. Each stream belongs to one of 32 partitions, and each
+partition is processed by one worker at a time.
 
 A group has three kinds of keys in replicated maps:
 

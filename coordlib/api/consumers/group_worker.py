@@ -1,11 +1,10 @@
 """
 The worker of a consumer group.
 
-A group divides the streams into *partitions*. Each partition has a *claim*, which is a key in the cluster that records
-its owner and how far it has been processed. Each worker has an *ephemeral key*, which disappears when its session ends.
-An event that has failed too often is *parked*: it is recorded and skipped.
+Each partition has a *claim*, which is a key in the cluster that records its owner and how far it has been processed.
+Each worker has an ephemeral key.
 
-In each *round*, a worker reads the group's keys (see `group_state`), releases and claims partitions, processes events,
+In each round, a worker reads the group's keys (see `group_state`), releases and claims partitions, processes events,
 and *acknowledges* them by advancing the positions in its claims. Each shard numbers its own events, so positions are
 compared with functions such as `reaches` and `latest`.
 

@@ -1,9 +1,9 @@
 """
 Validating and calling *handlers*, the functions that an application gives to a projection or a consumer group.
 
-There is one handler for each event type. The *worker*, which runs the consumer in one process, retries an event whose
-handler raises an `Exception`. Anything else that is raised, such as SystemExit, would stop the worker. This module
-therefore converts those exceptions to RuntimeError, unless they may be a real request to stop.
+There is one handler for each event type. The worker retries an event whose handler raises an `Exception`. Anything else
+that is raised, such as SystemExit, would stop the worker. This module therefore converts those exceptions to
+RuntimeError, unless they may be a real request to stop.
 """
 
 from __future__ import annotations

@@ -1,13 +1,13 @@
 """
 Warning the application when the workers of one projection or consumer group handle different events.
 
-A *worker* runs the consumer in one process, and its *interest* is the event types and the category of streams that it
-handles. All workers of a consumer share one stored record of how far they have read. If a worker has no handler for
-"Refunded", for example during a rolling deployment, it moves that record past such events, and no worker gets them.
+A worker's *interest* is the event types and the category of streams that it handles. All workers of a consumer share
+one stored record of how far they have read. If a worker has no handler for "Refunded", for example during a rolling
+deployment, it moves that record past such events, and no worker gets them.
 
-To detect this, each worker publishes its `Interest` in an *ephemeral key*, a map key that is deleted when the process's
-session ends, and then reads the keys of the others. If two workers run at the same time, at least the one that started
-later sees the other's key. Workers of version 0.4 publish no interest, and are not compared.
+To detect this, each worker publishes its `Interest` in an ephemeral key, and then reads the keys of the others. If two
+workers run at the same time, at least the one that started later sees the other's key. Workers of version 0.4 publish
+no interest, and are not compared.
 
 A group's worker already has an ephemeral key, and stores its interest there. A projection's worker has none, so it uses
 `PublishedInterest`.

@@ -1,13 +1,12 @@
 """
 Measuring how far consumer groups and projections are behind, for the metrics and the status page.
 
-A *position* says how far a consumer has read. Each shard numbers its own events, so a position has one *part* per
-shard. The *lag* is the number of events after the position, and the age of the oldest of them.
+A position says how far a consumer has read. The *lag* is the number of events after the position, and the age of the
+oldest of them.
 
-A consumer group divides the streams into *partitions*, and stores each partition's position in a `Claim`. It also
-stores the events that it has *parked*, which means set aside after all attempts have failed. Both are keys in
-replicated maps, so `read_groups` finds a group even if none of its workers runs. The position of a projection may be in
-the application's database, so only the processes that run the projection can report its lag.
+A consumer group stores each partition's position in a `Claim`. It also stores the events that it has parked. Both are
+keys in replicated maps, so `read_groups` finds a group even if none of its workers runs. The position of a projection
+may be in the application's database, so only the processes that run the projection can report its lag.
 
 An `Ask` is a function that sends one query to one shard, and returns the fields of the reply.
 """

@@ -1,10 +1,4 @@
-"""
-Reports to the metrics how far each projection that runs in this process has got.
-
-A *projection* applies the cluster's events to a *view*, such as a table of balances. Its *position* says which events
-it has applied. Several processes may run the same projection: the one that holds its lock does the work, and the others
-are *standbys*.
-"""
+"""Reports to the metrics how far each projection that runs in this process has got."""
 
 from __future__ import annotations
 

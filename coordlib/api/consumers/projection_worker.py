@@ -1,7 +1,7 @@
 """
 The worker that runs a projection in one process.
 
-The worker that holds the projection's lock applies the events in batches. Any others are *standbys* that wait for the
+The worker that holds the projection's lock applies the events in batches. Any others are standbys that wait for the
 lock. Each shard numbers its own events, so positions are compared with functions such as `reaches` and `latest`.
 
 If there is a view, it changes in the same transaction as the checkpoint, so each event is applied exactly once. The

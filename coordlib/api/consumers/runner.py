@@ -1,8 +1,7 @@
 """
 The supervisor that runs the worker of a projection or a consumer group, on a thread or in a task.
 
-The public classes of both inherit `run`, `start` and `close` from `ThreadRunner` or `TaskRunner`. In one *round*, a
-`Worker` passes the next events to the application's handler, or waits briefly for some to arrive. A runner executes
+The public classes of both inherit `run`, `start` and `close` from `ThreadRunner` or `TaskRunner`. A runner executes
 rounds in a loop, and backs off after an error, while a monitor thread watches for a hung handler (see `hung_calls`).
 While an error or a hung handler holds the worker up, the runner reports that in `error`, in the log, and in the cluster
 object's `StuckConsumers`, which feeds the metrics.

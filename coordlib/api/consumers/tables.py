@@ -1,19 +1,18 @@
 """
 Projection views that are stored in a SQL database.
 
-A *projection* passes the cluster's events to the application's handlers, which update a *view*: here, the application's
-own tables. Its `Checkpoint` is the position up to which it has read, and is kept in the table
-`coordlib_projections`. The worker calls `DatabaseView.advance` for each batch of events. That updates the view and
-the checkpoint in one database transaction, so each event is applied exactly once.
+Here, a projection's view is the application's own tables. The projection's `Checkpoint` is the position up to which it
+has read, and is kept in the table `coordlib_projections`. The worker calls `DatabaseView.advance` for each batch of
+events. That updates the view and the checkpoint in one database transaction, so each event is applied exactly once.
 
-Each shard of a cluster numbers its own events, so a position has one *part* per shard (see `feeds.positions`), and the
-checkpoint has one row per part. A cluster without shards only has shard 0.
+The checkpoint has one row for each shard's part of the position (see `feeds.positions`). A cluster without shards only
+has shard 0.
 
 For PostgreSQL, MySQL and MariaDB, this module borrows the adapter (a `Resource`) with which the database would take
-part in a coordlib transaction. Each batch is a *branch*, which is a database transaction that the adapter manages, but
-it commits directly, without two-phase commit. Thanks to the adapter, the server aborts the transaction at its timeout
-even if this process freezes, and the transaction cannot commit after a statement has failed. SQLite has no such
-adapter here, and uses the connection's own `commit` and `rollback`.
+part in a coordlib transaction. Each batch is a branch that the adapter manages, but it commits directly, without
+two-phase commit. Thanks to the adapter, the server aborts the transaction at its timeout even if this process freezes,
+and the transaction cannot commit after a statement has failed. SQLite has no such adapter here, and uses the
+connection's own `commit` and `rollback`.
 
 Invariant: only `DatabaseView._transaction` commits a batch. If a handler commits or rolls back, its batch fails.
 """

@@ -1,8 +1,7 @@
 """
 The checks that a projection makes before it applies events.
 
-A *projection* passes events to the application's handlers, and its *view* is the data that they maintain. Its
-*checkpoint* stores the position of the last event that was applied. The checks cover three rare cases:
+A projection's *checkpoint* stores the position of the last event that was applied. The checks cover three rare cases:
 
 * `check_not_ahead`: The view was built from another cluster.
 * `resume_position`: The view has events that were lost when the cluster was restored from a backup.

@@ -1,8 +1,7 @@
 """
 The places where a projection keeps its data.
 
-A *projection* passes each event to the application's handlers (see `Cluster.projection`). The data that they maintain
-is its *view*. There are three kinds:
+There are three kinds of view:
 
 * `MapView` is a replicated map.
 * `tables.DatabaseView` is a set of SQL tables.

@@ -1,9 +1,8 @@
 """
 The interface between a runner and the worker that it supervises.
 
-A *worker* calls the application's handlers for the cluster's events. It works in *rounds*: one round processes some
-events, or waits briefly for them. A *runner* executes the rounds in a loop, on a thread or in a task (see `runner`).
-`projection_worker` and `group_worker` each implement a worker.
+A *runner* executes a worker's rounds in a loop, on a thread or in a task (see `runner`). `projection_worker` and
+`group_worker` each implement a worker.
 """
 
 from __future__ import annotations

@@ -3,15 +3,15 @@ Holding back messages, such as tasks and mail, until the caller's transaction ha
 
 A task that was queued at once could run before the transaction's rows are visible, or even though the transaction
 aborts. So the adapters for task queues and mail ask `is_deferring`, and pass the sending of a message to `defer`. That
-registers it as an on-commit *hook*, a function that is called if the transaction commits, and dropped otherwise. The
-application's own hooks, from `cluster.on_commit()`, arrive through `defer_hook`.
+registers it as an on-commit hook, which is dropped unless the transaction commits. The application's own hooks, from
+`cluster.on_commit()`, arrive through `defer_hook`.
 
 A `Scope` is the state of one transaction in this process. The caller's messages depend on a scope in these cases:
 
 * The caller is inside the transaction's `with` block, or is a task that was started there and has outlived the block.
 * The caller is a job that the transaction has submitted to a thread pool.
-* The caller is serving an HTTP request that has joined another process's transaction. Such a request *votes* on the
-  commit when it responds, but its code may continue after that, for example to stream the body under ASGI.
+* The caller is serving a joined request. Such a request votes on the commit when it responds, but its code may continue
+  after that, for example to stream the body under ASGI.
 
 Under WSGI and Django, a streamed body runs outside the transaction, so neither its rows nor its messages wait for the
 commit.

@@ -1,9 +1,8 @@
 """
 Guarded writes, as in `map.put(key, value, guard=grant)`, which the cluster refuses unless a lock is still held.
 
-A *grant* is the object that the application receives when it acquires a lock. It has a *fencing token*, a number that
-identifies this acquisition of the lock. A guarded write carries the lock's name and that token, and the cluster
-compares them with the lock's current holder. So a process that has lost the lock without noticing cannot write.
+A guarded write carries the lock's name and the grant's fencing token, and the cluster compares them with the lock's
+current holder. So a process that has lost the lock without noticing cannot write.
 
 This module checks the `guard` argument of such a write, and extracts the name and the token before anything is sent.
 """

@@ -1,5 +1,5 @@
 """
-Calling a transaction's *hooks*, the functions that are registered to run before its commit or after its outcome.
+Calling a transaction's hooks.
 
 A hook either comes from the application, or publishes a message, such as a task or mail, that was held back until the
 commit. The transaction's `Scope` decides when the hooks run, and `HookRunner` decides how. The methods that end in

@@ -1,7 +1,7 @@
 """
 The list of everything that waits for the end of a transaction. Each transaction has one `Hooks` object in its `Scope`.
 
-* A *hook* is a function to call at one `Moment`: before the commit, after the commit, or after an abort.
+* A hook is called at one `Moment`: before the commit, after the commit, or after an abort.
 * A *deferred message*, such as a task or mail, is stored as an on-commit hook that publishes it.
 * A *waiter* is a future with which a web framework's background task waits for the outcome.
 

@@ -12,7 +12,7 @@ Queries and conditions are `Part` tuples: the number of a method of the replicat
 example, `Maps.get_versioned.part(name, key)` is `(Maps.get_versioned.number, name, key)`. The query that reads a key, a
 counter or a stream also serves to identify it, and is then called its *subject*.
 
-A *revision* is the index of an entry in the cluster's log. Names and keys are already encoded as bytes.
+Names and keys are already encoded as bytes.
 """
 
 from __future__ import annotations

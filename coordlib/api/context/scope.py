@@ -72,8 +72,7 @@ class ScopeRole(Enum):
     """
     The role that this process plays in a transaction.
 
-    In any role but INITIATOR, it is a *callee*, which has joined the transaction to serve a call. A callee ends its
-    part with a *vote* on whether the transaction can commit, and learns the outcome later.
+    In any role but INITIATOR, it is a callee.
     """
 
     INITIATOR = auto()  # it began the transaction, and will commit it

@@ -1,5 +1,5 @@
 """
-Carrying the application's context variables over to a *hook*, a function that runs at the end of a transaction.
+Carrying the application's context variables over to a hook.
 
 A hook runs later than the code that registered it, and possibly in another thread or task. It should still see that
 code's context variables, such as a request id for logging. So `Scope` calls `capture_variables` when a hook is

@@ -158,8 +158,8 @@ class ShardsFeed(Feed):
     """
     A feed that combines the items of all shards.
 
-    Each shard numbers its own events, so the cursor packs one number, or *part*, per shard into one integer (see
-    `positions`). A poll stays outstanding at every shard, even between fetches.
+    The cursor is a position with one part per shard (see `positions`). A poll stays outstanding at every shard, even
+    between fetches.
 
     Each fetch returns the items of one shard, rotating among the shards that have answered.
     """

@@ -1,10 +1,10 @@
 """
 Arithmetic on positions, the integers that record how far a reader of events has got.
 
-A cluster can be split into *shards*, each of which numbers its own events. So that a reader still needs only one
-integer, a position has one 64-bit *part* per shard, with shard 0 in the lowest bits. For example, a reader that has
-seen 5 events of shard 0 and 3 events of shard 1 is at `5 + (3 << 64)`. A position *covers* the events of each shard up
-to that shard's part. The position of a single event contains only the part for its own shard.
+Each shard numbers its own events. So that a reader still needs only one integer, a position has one 64-bit *part* per
+shard, with shard 0 in the lowest bits. For example, a reader that has seen 5 events of shard 0 and 3 events of shard 1
+is at `5 + (3 << 64)`. A position *covers* the events of each shard up to that shard's part. The position of a single
+event contains only the part for its own shard.
 
 As long as only shard 0 has events, a position is an ordinary number. Otherwise `max`, `min`, `>=` and `-` give wrong
 results, so use `latest`, `earliest`, `reaches` and `distance` instead.

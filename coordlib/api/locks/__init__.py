@@ -6,4 +6,7 @@ asyncio version of `lock` is in `async_lock`. `spec` validates the arguments, `g
 and `kinds` adds reentrant locks, semaphores and read-write locks. `inspection` contains the operations that inspect or
 break a lock, and `locked` contains `try_lock` and the decorator. `deadlocks` detects a wait that can never end, and
 `activity` makes `Cluster.close` wait for a lock that is in use.
+
+A *hold* is one `with` block or one successful `acquire()`, and is *open* until it is released. Its *owner* is the
+thread or asyncio task that acquired it.
 """

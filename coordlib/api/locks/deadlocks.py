@@ -12,8 +12,8 @@ A certain deadlock is an error (`explain_endless_wait`), and a possible one is a
 Both functions take two arguments:
 
 * `waiter` is the acquisition that is about to wait. It must have no timeout.
-* `holds` has a *hold* for each `with` block or `acquire()` call through which the caller has a lock. Holds are kept in
-  a context variable, so they include those that the caller has inherited from the code that started it.
+* `holds` has the holds through which the caller has a lock. Holds are kept in a context variable, so they include those
+  that the caller has inherited from the code that started it.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ Operations that inspect or break a lock without acquiring it.
 tell the application why a `with` statement timed out.
 
 To *break* a lock is to take it away from its holders. A *contender* is a holder or a waiter, and the *obstacle* is the
-contender that would block a new request. Each grant has a fencing *token*, a positive number that is greater than those
-of all earlier grants. `spec.keys` has the encoded names of the lock, of which only a multilock has more than one.
+contender that would block a new request. A fencing token is always positive. `spec.keys` has the encoded names of the
+lock, of which only a multilock has more than one.
 """
 
 from __future__ import annotations

@@ -4,10 +4,8 @@ Reentrant locks, semaphores and read-write locks.
 To the cluster, they are all the same kind of lock. Each request states its *permits*, the number of simultaneous
 holders that it tolerates: 1 for a lock or a writer, n for a semaphore, and the huge number `SHARED` for a reader.
 
-On the caller's side, they also differ in whether one *owner*, which is a thread or an asyncio task, can have several
-holds at once. A *hold* is one `with` block or one successful `acquire()`, and is *open* until it is released. The
-nested holds of a reentrant lock share one `Acquisition`, that is, one request to the cluster. Each hold of a semaphore
-has its own.
+On the caller's side, they also differ in whether one owner can have several holds at once. The nested holds of a
+reentrant lock share one `Acquisition`, that is, one request to the cluster. Each hold of a semaphore has its own.
 """
 
 from __future__ import annotations

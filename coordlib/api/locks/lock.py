@@ -5,8 +5,8 @@ Three kinds of objects take part. The last two are defined in `coordlib.api.lock
 
 * A `Lock` is what the application creates and may share between threads. It can be acquired any number of times.
 * An `Acquisition` is one attempt to get the lock from the cluster. If it succeeds, the application gets its `Grant`.
-* A `Hold` is one use of an acquisition by its *owner*, a thread or task: a `with` block or a successful `acquire()`. An
-  acquisition usually has exactly one. It is released when its last hold has ended.
+* A `Hold` is one use of an acquisition by its owner. An acquisition usually has exactly one. It is released when its
+  last hold has ended.
 
 Inside a transaction, the release is put off until the transaction has finished. The transaction is the lock's *keeper*.
 
@@ -51,7 +51,7 @@ class LockBase:
     """
     The base class of `Lock` and `AsyncLock`, which implements acquiring and releasing, and tracks the holds.
 
-    A hold is *open* until it is released, even if the lock has been *lost* in the meantime because its session or ttl
+    A hold is open until it is released, even if the lock has been *lost* in the meantime because its session or ttl
     expired or it was broken.
     """
 

@@ -3,7 +3,7 @@ The operations that `Map` and `AsyncMap` share, and the types of their results.
 
 Each public method of those classes runs one of the `..._gen` operations here, on a thread or in a task. An operation
 encodes the keys and values, passes them to a *backend*, and decodes the result. Normally the backend sends a request to
-the cluster. Inside a transaction, it uses the transaction's `WriteBuffer`, which collects the writes until the commit.
+the cluster. Inside a transaction, it uses the transaction's `WriteBuffer`.
 
 If a map has a `value_type` (`_is_typed`) that includes the application's classes (`_has_classes`), another version of
 the application may have stored fields that this one does not know. So that a write does not erase them, it first reads

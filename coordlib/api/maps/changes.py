@@ -1,7 +1,7 @@
 """
 The feed of a map's changes, on which watches are built, and `Map.wait_for`, which is its simplest reader.
 
-Changes are ordered by *revision*, which is the index of the log entry that made them.
+Changes are ordered by revision.
 
 The query `Transactions.read` is used here outside any transaction, because it also reports the current revision. It
 takes a list of conditions and an optional query, and replies with (failed condition, revision, *results of the query).

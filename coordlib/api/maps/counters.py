@@ -2,8 +2,7 @@
 Replicated counters.
 
 `Counter` and `AsyncCounter` pass each call to one of two backends. `ReplicatedCounter` sends it to the cluster. Inside
-a transaction, `TransactionCounter` records it in the transaction's *buffer*, which collects the writes until the
-commit. A *guard* is the grant of a lock, which must still be held for a write to succeed.
+a transaction, `TransactionCounter` records it in the transaction's write buffer.
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
 """
 `Map`, the replicated dict that `Cluster.map` returns, and `PastMap`, a read-only view of its past.
 
-These classes are for threads. Most methods only run an operation, which is a generator that `base` defines once for
-both threads and asyncio. The two names that they pass to `run`, such as "maps.get" and the map's name, label the
-operation in metrics and traces.
+These classes are for threads. Most methods only run an operation that `base` defines once for both threads and asyncio.
+The two names that they pass to `run`, such as "maps.get" and the map's name, label the operation in metrics and traces.
 
-A *revision* is the index of an entry in the cluster's log, so revisions order the changes of all maps on one shard.
+Revisions order the changes of all maps on one shard.
 
 The maps are linearizable. Each change is a single command, which is executed exactly once even if it is sent several
 times. A read goes to the leader, which confirms that it is still the leader without writing a log entry.

@@ -2,8 +2,8 @@
 Barriers, which let processes wait for each other. `Cluster.barrier` returns them.
 
 A barrier is a range of keys in an internal map. A *party* is one call of `Barrier.wait`, and a *round* is a set of
-parties that pass the barrier together. Each party writes an `EphemeralKey` under a random name, which the cluster
-deletes if the session of the party's process expires. The party then watches the keys until one of these happens:
+parties that pass the barrier together. Each party writes an `EphemeralKey` under a random name. The party then watches
+the keys until one of these happens:
 
 * The round is full. Its last party runs the action, and then *opens* the barrier with one atomic write, which deletes
   the keys of the whole round and sets the marker "passed". Every party sees both changes together, and returns.

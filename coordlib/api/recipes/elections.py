@@ -5,7 +5,7 @@ An election is a lock whose holder is the leader, and a *campaign* is one attemp
 
 A lock cannot carry a payload, so the winner also writes an *announcement*: a map key with its name, token and payload,
 which other processes read and watch. The key is an `EphemeralKey`, so it disappears if the leader dies. Its write is
-*guarded* by the grant, which means that the cluster refuses it unless the writer still holds the lock.
+guarded by the grant.
 
 Invariant: the fencing tokens in the announcements of an election never decrease.
 """

@@ -2,8 +2,8 @@
 Process groups, which track their live members and distribute keys among them. `Cluster.group` returns one.
 
 A group is a range of keys in an internal map. Each join writes an `EphemeralKey` with the value [member, payload]. The
-cluster deletes such a key when the *session* of its process expires, which happens when the process has died or has
-been out of contact for `session_ttl`. A process that is still alive then opens a new session, and joins again.
+cluster deletes the key when the session of its process expires. A process that is still alive then opens a new session,
+and joins again.
 
 Every join uses a new key, so a delayed request can never overwrite or remove a later join. In this module, a *member*
 is a member of the group, and has nothing to do with the members of the cluster.

@@ -4,9 +4,8 @@ Leases: exclusive claims that outlive the process that acquired them. `Cluster.l
 A held lease is one *entry* with a ttl in the map "coordlib.lease". The entry is stored under the name of the lease. Its
 value is a random string, which the API calls the lease's *key*, and which proves that a caller is the holder.
 
-Acquiring inserts the entry. The revision (log index) of that write is the *fencing token*, a number that is greater for
-each new holder. Extending and releasing are compare-and-set operations on the value, so the key of an earlier holder
-cannot affect a later one.
+Acquiring inserts the entry. The revision of that write is the fencing token. Extending and releasing are
+compare-and-set operations on the value, so the key of an earlier holder cannot affect a later one.
 
 Source: the same scheme as Redis's `SET name key NX PX ttl`, with the tokens of Kleppmann, "How to do distributed
 locking".

@@ -5,10 +5,9 @@ The cluster has no special commands for these objects, which are called *recipes
 
 * A `KeyPrefix` is the range of keys that belongs to one recipe object, in one of coordlib's internal maps. An *item* is
   the name of a key without that prefix.
-* An `EphemeralKey` is the key through which a process takes part. The cluster deletes it when the process's *session*
-  expires, which happens when the process has died or has been out of contact for `session_ttl`.
+* An `EphemeralKey` is the key through which a process takes part.
 * A `WatchCache` is a local copy of the items, with which a process waits for changes. Its *feed* fetches the changes
-  from the cluster in the order of their *revisions*, which are the indexes of the log entries that made them.
+  from the cluster in the order of their revisions.
 * `Observer` and `AsyncObserver` let the application iterate over the states of such a cache.
 
 A map stores each value as a *record*: a header with the key's revisions, and then the value, from offset `VALUE_AT`.

@@ -4,9 +4,8 @@ The backends that append and read encoded events on behalf of streams, aggregate
 `streams_of` chooses one. Outside a transaction, `ReplicatedStreams` sends each request to the cluster. Inside one,
 `TransactionStreams` buffers appends until the commit, and adds the buffered events to what the transaction reads.
 
-An event's *version* is its number within its stream, and its *position* is its number among the events of all streams.
-Each shard numbers its own events, so a position packs one *part* per shard into a single int (see `feeds.positions`).
-A shard replies with only its own part, and `with_part(0, shard_index, part)` turns that into a position.
+A position packs one part per shard into a single int (see `feeds.positions`). A shard replies with only its own part,
+and `with_part(0, shard_index, part)` turns that into a position.
 """
 
 from __future__ import annotations

@@ -6,8 +6,8 @@ The methods of aggregates that are declared as events::
         def deposited(self, amount: int) -> None: ...
 
 The decorator replaces `deposited` with an `EventMethod`, which generates an event class with the field `amount`. By
-default, these events are stored under the name "Account.deposited": the aggregate's *category*, which is normally the
-name of its class, followed by the method's name.
+default, these events are stored under the name "Account.deposited": the aggregate's category, followed by the method's
+name.
 """
 
 from __future__ import annotations

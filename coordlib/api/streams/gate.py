@@ -2,13 +2,12 @@
 The gate that holds an event back until the database rows that were committed with it are visible.
 
 A transaction can both append events and write to databases. Its events are appended when the cluster records the
-decision to commit, but its *branches*, one in each database (or *resource*), commit only afterwards. The cluster lists
-a branch as *pending* until then. A handler that received such an event at once might not find the rows that belong to
-it.
+decision to commit, but its branches commit only afterwards. The cluster lists a branch as pending until then. A handler
+that received such an event at once might not find the rows that belong to it.
 
-So the process that commits stores the transaction's id (*gtid*) in each event, with `with_transaction`. A subscription
-fetches events into the queue `found` of its *feed*. Before it delivers an event that has a gtid, its `Gate` polls the
-cluster until that transaction has finished.
+So the process that commits stores the transaction's gtid in each event, with `with_transaction`. A subscription fetches
+events into the queue `found` of its *feed*. Before it delivers an event that has a gtid, its `Gate` polls the cluster
+until that transaction has finished.
 
 Invariant: an event is delivered only after the cluster has stopped listing its transaction's branches as pending.
 

@@ -78,8 +78,8 @@ def unpack(stored: bytes, shard_index: int = 0, other_parts: int = 0) -> Recorde
     """
     Decode a stored event from shard `shard_index`.
 
-    A position is an integer with one 64-bit *part* per shard (see `positions`). The stored event has only the part of
-    its own shard. The remaining parts are copied from the position `other_parts`.
+    The stored event has only its own shard's part of the position (see `positions`). The remaining parts are copied
+    from the position `other_parts`.
     """
     event = _to_recorded(fields_of(stored))
     if shard_index or other_parts:

@@ -1,8 +1,4 @@
-"""
-Reading events page by page, from one stream (`ReadingOne`) or from all streams (`ReadingAll`).
-
-An event's *version* is its number within its stream, and its *position* is its number among the events of all streams.
-"""
+"""Reading events page by page, from one stream (`ReadingOne`) or from all streams (`ReadingAll`)."""
 
 from __future__ import annotations
 
@@ -150,8 +146,7 @@ class ReadingAll(Reading):
     """
     A paginated read of the events of all streams or of one category, which visits one shard at a time.
 
-    Each shard numbers its own events, so a position packs one *part* per shard into a single integer (see
-    `feeds.positions`). The bounds `_after` and `_before` are parts, which belong to the current shard.
+    The bounds `_after` and `_before` are the current shard's parts of positions (see `feeds.positions`).
 
     Attributes:
         shards: The indexes of the shards that are still to be read, beginning with the current one. The first page

@@ -1,9 +1,8 @@
 """
 The repositories `Aggregates` and `AsyncAggregates`, which load and save the aggregates of one class.
 
-An *aggregate* is an object whose state is built by applying the events of its own stream, in which they are numbered by
-*version*. A load does not have to apply every event. It reads the stream backwards until it finds a *checkpoint*, and
-applies only the events after that. A checkpoint comes from one of two places:
+A load does not have to apply every event of the aggregate. It reads the stream backwards until it finds a *checkpoint*,
+and applies only the events after that. A checkpoint comes from one of two places:
 
 * A *snapshot* is a special event in the same stream, which holds the state after all the events before it. When one is
   due, a save appends it just ahead of the new events, so it can never be ahead of its stream or disagree with it.

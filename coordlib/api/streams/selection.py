@@ -9,8 +9,8 @@ Normally, a type selects every event that is stored under one of its names, curr
 
 Inherited event methods are the exception. If `Order` and `Invoice` both inherit `cancelled` from `Document`, both store
 it as "Document.cancelled". Selecting `Order.cancelled` therefore also requires the stream to belong to `Order` or to
-one of its subclasses. The stream's class is known from its *category*, which is the "Order" in "Order-17". If both
-`Order.cancelled` and `Document.cancelled` are selected, the type from the class nearest to the stream's class wins.
+one of its subclasses. The stream's class is known from its category. If both `Order.cancelled` and `Document.cancelled`
+are selected, the type from the class nearest to the stream's class wins.
 
 A reader that names its stream or category is trusted to know what it contains. If no known aggregate has that category,
 the reader receives an inherited event anyway, provided that it has selected the event through only one class.

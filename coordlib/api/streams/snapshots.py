@@ -1,8 +1,8 @@
 """
 Snapshots of aggregates, which save a repository from replaying a long stream of events.
 
-An *aggregate* is an application's object whose state is built by applying the events of its stream in order. A
-*snapshot* is a special event in that stream which holds the state so far. `aggregates` decides when to write one.
+A *snapshot* is a special event in an aggregate's stream which holds the state so far. `aggregates` decides when to
+write one.
 
 A snapshot is only used if it reproduces exactly the state that replaying the events would. The state is encoded like a
 typed map value (see `value_types`), which only guarantees an *equal* value after decoding. That is not enough, because

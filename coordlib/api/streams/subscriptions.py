@@ -8,9 +8,6 @@ Applications get a `Subscription` or an `AsyncSubscription` from `subscribe`. Pr
   events that have been fetched but not delivered, and `feed.since` is the position that the next poll starts after.
 * A `Gate` holds back the next event while its transaction has not committed in all its databases (see `gate`). The gate
   is *closed* during that time, which has nothing to do with closing the subscription.
-
-A *position* is an event's number among the events of all streams. Each shard numbers its own events, so a position
-packs one *part* per shard into a single integer (see `feeds.positions`).
 """
 
 from __future__ import annotations

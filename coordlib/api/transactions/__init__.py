@@ -1,11 +1,6 @@
 """
 Transactions and services as the application uses them. The commit protocol itself is in `coordlib.txn`.
 
-The process that begins a transaction is its *initiator*. Another process that joins it, to serve a call of a service or
-an HTTP request, is a *callee*. The databases and callees of a transaction are its *participants*. Before a commit in
-two phases, each participant *votes* on whether it can commit. *Hooks* are the application's functions that run just
-before the commit, or once the outcome is known.
-
 Several objects could be called "the transaction", and each has one job:
 
 * `Transaction` is the public object, the `tx` of `with cluster.transaction() as tx`. It only delegates to the others.

@@ -11,17 +11,13 @@ would ever be returned. Two rules prevent this:
 * Admitted transactions never take a pool's last connection. Each *reserves* a connection, which only counts it as
   taken. If nesting or a tiny pool leaves none to reserve, the pool may open an extra one while the transaction runs.
 
-The rules apply to *joined requests*, which are HTTP requests that take part in their caller's transaction, and to
-transactions in an event loop. They are admitted at one of three points:
+The rules apply to joined requests and to transactions in an event loop. They are admitted at one of three points:
 
 * A joined request waits for a slot when it arrives (`wait_gen`, and then `admit_callee`).
 * A transaction without a slot waits for one when it is about to use a database (`admit_late_gen`).
 * A transaction that a coroutine begins may have to wait right at its start (`admit_initiator_gen`). This happens once
   an earlier transaction that began in this process has used a blocking driver in an event loop. Such code cannot wait
   when it reaches the database, because it would block the loop that the slots' holders need.
-
-A transaction's *initiator* is the process that began it, and a *callee* is a process that serves a joined request.
-`Work` is this process's part of a transaction, and `Scope` is the state that the code inside the transaction shares.
 
 A slot's holder may itself be waiting for nested work that needs a slot. To avoid a deadlock, the nested work gets a
 higher *rank*, and work never waits for holders of a lower rank (see `api.context.ranks`). `coordlib.txn.reservations`

@@ -1,16 +1,14 @@
 """
 The background work for transactions: finishing interrupted commits, and recovering the branches of dead processes.
 
-A *branch* is the part of a transaction in one *resource*, such as a database. In a two-phase commit, each branch is
-first *prepared*, then the cluster's log records the outcome, and then each branch is *finished*, which means committed
-or rolled back. A prepared branch keeps its rows locked, so some process must finish it even if its own has died.
+A prepared branch keeps its rows locked, so some process must finish it even if its own has died.
 
 `RecoveryAgent` only schedules that work, whose logic is in `coordlib.txn.recovery` and `coordlib.txn.service_branches`.
 `finish_later` takes over a commit that this process could not complete. The other jobs are periodic: once a second, the
 agent's thread hands those that are due to a pool, so that a database that hangs does not delay anything else.
 
 * A *search* lists the prepared branches in one resource, and finishes those whose outcome the log knows.
-* A *sweep* starts from the log, where each branch of a committed transaction is *pending* until it is *forgotten*.
+* A *sweep* starts from the log, where each branch of a committed transaction is pending until it is *forgotten*.
 * An *inquiry* concerns this process's work in another application's transaction. It asks the log for the outcome of
   prepared work, and rolls back unprepared work that has timed out or lost its caller.
 """
@@ -162,7 +160,7 @@ class RecoveryAgent:
             "registered last, and give different databases different names"
         )
 
-    # -- this process's transactions, each identified by its global id (*gtid*)
+    # -- this process's transactions, each identified by its gtid
 
     def began(self, gtid: bytes) -> None:
         """Mark a transaction as running, so that recovery leaves it alone until `ended` is called."""
@@ -385,7 +383,7 @@ class RecoveryAgent:
 
     def search(self, resource: Recoverable, stalled: Mapping[bytes, int] = {}) -> bool:
         """
-        List the prepared branches in one resource, and finish those whose outcome is known. The others are *in doubt*.
+        List the prepared branches in one resource, and finish those whose outcome is known. The others are in doubt.
 
         Return True if the search succeeds and none remains in doubt.
 

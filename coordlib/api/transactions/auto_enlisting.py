@@ -2,11 +2,9 @@
 The objects through which an ORM finds the caller's transaction, and adds its database to that transaction.
 
 The application does not call `Transaction.enlist` for an ORM. Instead, the ORM's adapter in `coordlib.databases` asks
-an `AutoEnlisterFinder` for the current transaction. The resulting `AutoEnlister` gives it a *branch*, which is the
-transaction's part in that database.
+an `AutoEnlisterFinder` for the current transaction. The resulting `AutoEnlister` gives it a branch.
 
-A `Scope` is the state that all the code in one transaction shares in this process. Its `work` lists the transaction's
-participants and records the outcome.
+A scope's `work` lists the transaction's participants and records the outcome.
 """
 
 from __future__ import annotations

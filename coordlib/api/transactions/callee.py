@@ -1,9 +1,9 @@
 """
-Ending a transaction block in a *callee*, a process that serves a call within another application's transaction.
+Ending a transaction block in a callee.
 
-The *initiator*, which began the transaction, decides its outcome. A callee only *votes*: it prepares its databases for
-a two-phase commit, and answers yes, no, or read-only if it wrote nothing. Its work in the transaction is its *branch*,
-a `ServiceBranch`. `Lifecycle` ends the block by calling a `Finisher`, and this module has one for each kind of callee:
+The initiator decides the transaction's outcome. A callee only votes: it prepares its databases for a two-phase commit,
+and answers yes, no, or read-only if it wrote nothing. Its work in the transaction is a `ServiceBranch`. `Lifecycle`
+ends the block by calling a `Finisher`, and this module has one for each kind of callee:
 
 * `ServiceCallee` is for a hosted service, which may be called several times and votes later, when the initiator asks.
 * `HttpCallee` is for one HTTP request, which sends its vote with the response.
@@ -14,9 +14,8 @@ block or either of those raises, it gets `fail_gen`. `abandon` leaves any remain
 `coordlib.txn.service_branches` prepares both kinds of branch, and commits or rolls them back once the outcome is known.
 
 The initiator only sends the outcome to branches that have voted yes. A callee that has written nothing may still need
-the outcome: for its *hooks* (the application's `on_commit` and `on_abort` functions), for its locks, or for *jobs* that
-it has submitted to a thread pool and that may wait for the commit. It then adds a `Listener` to its branch, which is a
-participant without data that always votes yes.
+the outcome: for its hooks, for its locks, or for *jobs* that it has submitted to a thread pool and that may wait for
+the commit. It then adds a `Listener` to its branch, which is a participant without data that always votes yes.
 """
 
 from __future__ import annotations

@@ -1,12 +1,11 @@
 """
 The coordinator, which holds what all transactions of a cluster object share.
 
-It has two jobs of its own. It gives a transaction its global id (*gtid*) once a database or a service takes part. It
-also interprets the exceptions of database drivers, by asking each *resource* (a database that is registered with the
-cluster object) whether it recognises the exception as a conflict or a timeout.
+It has two jobs of its own. It gives a transaction its gtid once a database or a service takes part. It also interprets
+the exceptions of database drivers, by asking each registered resource whether it recognises the exception as a conflict
+or a timeout.
 
-A `Work` is this process's record of one transaction, with its deadline and participants. Its `fault` is the first
-recorded cause of its failure, such as a timeout.
+A transaction's `Work.fault` is the first recorded cause of its failure, such as a timeout.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """
 Adding a database to a transaction with `Transaction.enlist`. For ORMs, see `auto_enlisting`.
 
-A *resource* is a database that is registered with the cluster object, and a *branch* is one transaction's work in it.
 The first call for a resource opens a branch (see `opening`), and later calls get the same one. Instead of a resource,
 the application may also pass a `Branch` that it has begun itself, which the transaction then *adopts*.
 
@@ -28,8 +27,8 @@ __all__ = ["aenlist", "enlist"]
 
 def enlist(scope: Scope, resource: Resource[Any] | Branch[Any], using: object) -> object:
     """Add `resource` to the transaction, and return its connection or session. This implements `Transaction.enlist`."""
-    # In a *callee*, which has joined another application's transaction, a `UsageError` here also prevents the commit.
-    # A web framework may turn that error into a response, so the application that commits might never see it.
+    # In a callee, a `UsageError` here also prevents the commit. A web framework may turn that error into a response, so
+    # the application that commits might never see it.
     with scope.refusing_if_callee():
         if not isinstance(resource, Resource):
             return scope.node.run(_adopt_gen(scope, resource, using))

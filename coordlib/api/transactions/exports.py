@@ -1,16 +1,16 @@
 """
 Exporting a transaction with a request, so that the work of the request commits or rolls back with that transaction.
 
-The adapters in `coordlib.contrib` do the following for each request. This module is the *caller* on the left, and
-`joining` is the *callee* on the right::
+The adapters in `coordlib.contrib` do the following for each request. This module is the caller on the left, and
+`joining` is the callee on the right::
 
     with cluster.export_transaction("Reserve") as call:          tx = cluster.join_transaction(header, "Reserve")
         response = send(request, call.header)                    with tx:
         call.receive(response.vote)                                  response = handle(request)
                                                                  response.vote = tx.vote
 
-The *header* names the transaction. The callee prepares its databases for a two-phase commit, and answers with a *vote*
-that says whether it can commit. `coordlib.txn.exports` defines the format of both.
+The *header* names the transaction. The callee prepares its databases, and answers with its vote. `coordlib.txn.exports`
+defines the format of both.
 
 `scope.work` is the caller's record of the transaction, and `work.calls` is its *history* of calls. The `note_*` methods
 of `work` only collect causes for the report of a later abort: a *veto* is the first reason why the transaction cannot

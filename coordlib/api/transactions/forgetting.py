@@ -1,7 +1,7 @@
 """
 Telling the cluster's log that the branches of a transaction have finished, so that it can *forget* them.
 
-Until then, the log lists a branch as *pending*. While a transaction has pending branches, its locks cannot be granted
+Until then, the log lists a branch as pending. While a transaction has pending branches, its locks cannot be granted
 to another holder, and its events are not delivered.
 """
 

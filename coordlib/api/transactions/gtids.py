@@ -1,9 +1,8 @@
 """
-The source of global transaction ids (*gtids*), and this process's estimate of transaction time.
+The source of gtids, and this process's estimate of transaction time.
 
-*Transaction time* is the cluster-wide clock for the deadlines of transactions. A gtid consists of the transaction time
-at which it was created (*minted*), the id of its process's session in the cluster, and a counter. See
-`coordlib.txn.gtid`.
+A gtid consists of the transaction time at which it was minted, the id of its process's session in the cluster, and a
+counter. See `coordlib.txn.gtid`.
 
 Asking the cluster for the time would cost each transaction a round trip. So a process asks once, and then advances the
 answer with its own clock. Transaction time pauses while the cluster is down, which makes that estimate wrong. The
@@ -42,7 +41,7 @@ class GtidSource:
         self._lock = threading.RLock()
         self._minter = GtidMinter()
         self._offset_ms = 0  # transaction time minus the local clock, or 0 until the time has been read
-        # The cluster refuses to commit a gtid that was minted before its *horizon*, because it may have forgotten the
+        # The cluster refuses to commit a gtid that was minted before its horizon, because it may have forgotten the
         # outcomes of transactions that old. `mint_gen` therefore never uses an earlier time.
         self._horizon_ms = 0
         # The session in which the offset and the horizon were read, or 0 if they have to be read again.

@@ -11,7 +11,7 @@ The hosting side of services: objects whose methods are called by other applicat
 
 `Host` registers each service with the cluster, receives the messages for it, and answers them on worker threads. A
 plain call goes straight to the `HostedService`. A call within the caller's transaction goes through `ServiceBranches`,
-which records the service's work in that transaction as a *branch*. So do the later messages of the two-phase commit,
+which records the service's work in that transaction as a branch. So do the later messages of the two-phase commit,
 which ask that branch to prepare, and then to commit or abort.
 
 A service without a database can take part in the commit through its own `prepare` method. What that method returns is

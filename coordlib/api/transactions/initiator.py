@@ -1,5 +1,5 @@
 """
-Beginning a transaction, and then committing it or rolling it back. The process that does this is its *initiator*.
+Beginning a transaction as its initiator, and then committing it or rolling it back.
 
 `join_or_begin` creates a `TransactionInitiator`, whose methods `Lifecycle` calls at the end of the `with` block. After
 a successful block, `flush_gen` runs the before-commit hooks and `finish_gen` commits. After an exception, `fail_gen`
@@ -91,8 +91,7 @@ class TransactionInitiator:
     The `Finisher` that commits or rolls back a transaction that this process has begun.
 
     Attributes:
-        record: What the commit protocol needs: the global id (*gtid*), the deadline, the state, and the *participants*,
-            which are the databases and other applications that take part.
+        record: What the commit protocol needs: the gtid, the deadline, the state and the participants.
         scope: What the application's code works with. Its `buffer` holds the reads and pending writes of maps, counters
             and streams.
         locks: The locks that stay held until the transaction has finished.

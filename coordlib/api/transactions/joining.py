@@ -1,8 +1,8 @@
 """
 Joining another application's transaction to serve one request. The caller's side is in `exports`.
 
-The caller's request has a *header* that names the transaction. This process, the *callee*, responds with a *vote* that
-says whether it can commit its *branches*, which are its work in each database. Both are *sealed*: encoded and signed.
+The caller's request has a *header* that names the transaction. This process, the callee, responds with its vote. Both
+are *sealed*: encoded and signed.
 
 A request passes through three objects:
 

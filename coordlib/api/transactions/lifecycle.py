@@ -6,7 +6,7 @@ The life cycle of a transaction block: the steps that `Transaction` takes on ent
     NEW ──▶ IN_BLOCK (`with`) or BEGUN (`begin()`) ──▶ ENDING ──▶ ENDED
 
 These steps are the same for the three kinds of block, and what differs is left to a `Finisher`. The block of an
-*initiator* begins a transaction and commits it. The block of a *callee* joins another process's transaction, and votes
+initiator begins a transaction and commits it. The block of a callee joins another process's transaction, and votes
 on whether it can commit. A *nested* block joins an enclosing block, and does neither.
 
 The blocks of one transaction share a `Scope`, which holds its state in this process. Code finds the scope through a

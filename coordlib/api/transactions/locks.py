@@ -441,9 +441,8 @@ class TransactionLocks:
         """
         Return the transaction's locks for the commit to check.
 
-        A cluster can be split into *shards*, each with a log of its own. `deciding_shard` is the one whose log records
-        the decision to commit. It is None in a process that has joined another application's transaction, because that
-        application records the decision.
+        `deciding_shard` is the shard whose log records the decision to commit. It is None in a process that has joined
+        another application's transaction, because that application records the decision.
         """
         return [self._describe_for_commit(acquisition, deciding_shard) for acquisition in self._retained.copy()]
 

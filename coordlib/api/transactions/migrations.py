@@ -1,10 +1,9 @@
 """
 Waiting for recovery before a schema migration, which an abandoned branch would block for ever.
 
-A *branch* is a transaction's part in one database, and a *resource* is a database as it is registered with coordlib.
-Once a branch is *prepared* for two-phase commit, it keeps its database locks until it is committed or rolled back, even
-if its process dies. It is then *abandoned*, until *recovery*, a background job of a cluster object, looks up the
-outcome and finishes it. A branch is *live* if the process that began its transaction is still working on it.
+A prepared branch keeps its database locks until it is committed or rolled back, even if its process dies. It is then
+*abandoned*, until recovery looks up the outcome and finishes it. A branch is *live* if its initiator is still working
+on the transaction.
 
 The adapters for Alembic and Django call `finish_abandoned` before they migrate. Only the branches that are prepared at
 that moment count, so that continuous traffic cannot prolong the wait. Live branches normally finish within

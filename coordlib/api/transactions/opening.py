@@ -1,5 +1,5 @@
 """
-Opening a transaction's *branch* in a resource, which holds the transaction's work in that database.
+Opening a transaction's branch in a resource.
 
 `enlisting` and `auto_enlisting` call this module when a transaction first uses a resource. Two threads or tasks may do
 so at once. Both then open a branch, but only the first one is added to the transaction, and the other is rolled back.

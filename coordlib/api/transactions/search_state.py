@@ -1,7 +1,7 @@
 """
 What `RecoveryAgent` remembers and logs about its searches for prepared branches in one resource.
 
-A search finishes the branches whose outcome is known. The others are *in doubt*.
+A search finishes the branches whose outcome is known. The others are in doubt.
 """
 
 from __future__ import annotations

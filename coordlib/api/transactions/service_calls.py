@@ -1,9 +1,9 @@
 """
 Making a call to a service, inside or outside a transaction. The proxies in `services` delegate to `ServiceCaller`.
 
-A *host* is a process that serves the service, and an *operation* is one of the service's methods. A call tries the
-hosts in turn until one receives it. In a transaction, that host becomes a *participant*: it gets all of the
-transaction's later calls to the service, and votes on the commit.
+An *operation* is one of the service's methods. A call tries the service's hosts in turn until one receives it. In a
+transaction, that host becomes a participant: it gets all of the transaction's later calls to the service, and votes on
+the commit.
 
 The protocol is in `coordlib.txn.service`, and `node.network.calls` transports the calls.
 """

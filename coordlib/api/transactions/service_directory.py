@@ -1,4 +1,4 @@
-"""Finding the *hosts* of a service, which are the processes that serve it. Each is addressed by its session id."""
+"""Finding the hosts of a service. Each is addressed by its session id."""
 
 from __future__ import annotations
 

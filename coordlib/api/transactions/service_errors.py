@@ -1,10 +1,10 @@
 """How an exception of a service reaches its caller.
 
-A service is an object whose methods other processes call, and its *host* is the process that runs them. With `raises`,
-a method declares the exceptions that its callers may catch. The host sends the names of the declared classes that the
-exception is an instance of, together with its arguments and attributes as plain values (`report_error`). The caller
-looks these names up in its own declaration of the method (`error_for_caller`). It never imports or unpickles anything,
-so a host cannot choose the code that runs in its callers. Every other exception arrives as a `ServiceError`.
+With `raises`, a service's method declares the exceptions that its callers may catch. The host sends the names of the
+declared classes that the exception is an instance of, together with its arguments and attributes as plain values
+(`report_error`). The caller looks these names up in its own declaration of the method (`error_for_caller`). It never
+imports or unpickles anything, so a host cannot choose the code that runs in its callers. Every other exception arrives
+as a `ServiceError`.
 
 Source: the `throws` clause of Apache Thrift.
 """

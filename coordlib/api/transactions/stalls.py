@@ -4,17 +4,15 @@ Finishing transactions while their event loop is blocked, possibly by code that 
 A blocking call in an `async def` may wait for a row or a lock that belongs to another task's transaction. That
 transaction needs the same event loop in order to finish, so neither could continue.
 
-The remedy depends on the transaction's *branches*, which are its parts in each database. A branch is *prepared* once it
-has voted in two-phase commit, and from then on it keeps its rows locked even without a connection.
+The remedy depends on the transaction's branches. A prepared branch keeps its rows locked even without a connection.
 
 * Branches on blocking connections vote and commit on a thread, which needs no loop (`without_loop_gen`).
 * Branches that are not prepared lose their connection at the deadline, which rolls them back. The *watchdog* does that
   (`coordlib.databases.watchdog`).
 * `StallMonitor` takes care of the rest. It releases coordlib's locks, and hands the prepared branches on asynchronous
-  connections to *recovery*, the code that normally finishes the branches of a dead process. A branch that recovery
-  cannot finish yet is *in doubt*.
+  connections to recovery.
 
-Here, a transaction is represented by its `Work`, which has its id (`gtid`), its deadline and its participants.
+Here, a transaction is represented by its `Work`.
 """
 
 from __future__ import annotations

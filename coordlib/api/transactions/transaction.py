@@ -6,9 +6,6 @@ They delegate nearly everything to two objects:
 * The `Lifecycle` begins and ends one `with` block, or one pair of `begin()` and `commit()`.
 * The `Scope` is what all blocks and tasks of the transaction share in this process. Its `buffer` holds the reads and
   pending writes of maps, counters and streams. Its `work` holds the id, the deadline and the participants.
-
-The *initiator* is the process that began the transaction. A *callee* is a process that has joined it, to serve a call
-of a service or an HTTP request.
 """
 
 from __future__ import annotations

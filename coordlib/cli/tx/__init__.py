@@ -1,9 +1,9 @@
 """
 `coordlib tx`: list transactions, show unfinished ones, and record an operator's manual decisions.
 
-Transactions use two-phase commit, and the cluster's log records their decisions. A *branch* is a transaction's work in
-one database or service. Once *prepared*, it keeps its locks until it is committed or rolled back. The process that
-began the transaction (its *initiator*) normally does that, and otherwise *recovery* does it in the background.
+Transactions use two-phase commit, and the cluster's log records their decisions. A prepared branch keeps its locks
+until it is committed or rolled back. The initiator normally does that, and otherwise recovery does it in the
+background.
 
 The command asks the leader for the state in the log. A prepared branch in a database that no process is watching does
 not appear in the log. Look up its name in the database, and pass that to `tx show`.

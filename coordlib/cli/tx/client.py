@@ -1,8 +1,4 @@
-"""
-The requests that `coordlib tx` sends to the cluster, and the parsing of the names of transactions and branches.
-
-A *gtid* identifies a transaction, and a *bqual* identifies a branch within it.
-"""
+"""The requests that `coordlib tx` sends to the cluster, and the parsing of the names of transactions and branches."""
 
 from __future__ import annotations
 
@@ -72,8 +68,8 @@ class TxState(NamedTuple):
         """
         Return True if `bqual` is a callee's branch that the commit decision omits, or no longer lists.
 
-        A *callee* is a service that has joined the transaction. The decision omits its branch if the initiator never
-        received its vote, and stops listing a branch once it has finished.
+        The decision omits a callee's branch if the initiator never received its vote, and stops listing a branch once
+        it has finished.
         """
         name = BranchName.unpack(bqual)
         is_of_callee = name is not None and name.execution != 0  # 0 in the initiator's own branches
@@ -148,7 +144,7 @@ class TxClient(Client):
 
     def now_ms(self) -> int:
         """
-        Return the current *transaction time*.
+        Return the current transaction time.
 
         This is the cluster's own clock, which never goes backwards and may differ from the date. A gtid begins with the
         initiator's estimate of the transaction time at which it was created, which `mint_ms_of` returns.

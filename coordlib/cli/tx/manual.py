@@ -6,9 +6,8 @@ prepared branch. In all other cases, `resolve` only writes a heuristic note, whi
 branch manually, or is about to. Recovery follows that note if the log no longer knows the branch, as after a database
 failover. `forget` removes the note.
 
-A *gtid* identifies a transaction. A *branch* is its work in one database, and a *bqual* identifies the branch. A branch
-is *pending* if its transaction has committed but the branch has not yet. These commands use *in doubt* in a narrow
-sense, for a branch that is still prepared after a database failover and waits for an operator's decision.
+These commands use *in doubt* in a narrow sense, for a branch that is still prepared after a database failover and waits
+for an operator's decision.
 """
 
 from __future__ import annotations
@@ -173,7 +172,7 @@ def run_skip(arguments: argparse.Namespace, client: TxClient) -> int:
     After a backup has been restored, stop recovery from rolling back transactions that the backup may lack.
 
     Recovery normally treats a transaction without a record as aborted. But if its gtid has a timestamp before the
-    cluster's *horizon*, the outcome counts as unknown, and recovery leaves its branches alone. This command raises the
+    cluster's horizon, the outcome counts as unknown, and recovery leaves its branches alone. This command raises the
     horizon past every gtid that the original cluster may have committed after the backup was taken.
     """
     clock = client.clock()

@@ -1,13 +1,12 @@
 """
 `tx list`, `tx show` and `tx in-doubt`: the actions that report on transactions, and change nothing.
 
-A *gtid* identifies a transaction, and a *bqual* one of its *branches*, which is its work in one database.
-The gtid includes the time at which the transaction began (`mint_ms_of`), by the cluster's own clock. Adding
+A gtid includes the time at which the transaction began (`mint_ms_of`), by the cluster's own clock. Adding
 `client.date_offset_ms` turns that time into a date.
 
-A branch is *pending* if its transaction has committed, but the branch has not yet. A *heuristic note* records that a
-branch did not simply follow the decision, for example because an operator finished it. A note can also say that a
-branch is *in doubt*, in a narrow sense: it is still prepared after a database failover, and an operator has to decide.
+A *heuristic note* records that a branch did not simply follow the decision, for example because an operator finished
+it. A note can also say that a branch is *in doubt*, in a narrow sense: it is still prepared after a database failover,
+and an operator has to decide.
 """
 
 from __future__ import annotations

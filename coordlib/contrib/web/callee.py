@@ -1,8 +1,8 @@
 """
 The callee's half of a transaction over HTTP, which the middlewares for ASGI, WSGI and Django share.
 
-The *callee* is the service that receives the request. Its middleware joins the caller's transaction, runs the handler,
-and calls `note_response`. It then adds a *vote* to the response's headers, which says whether the caller may commit.
+The callee's middleware joins the caller's transaction, runs the handler, and calls `note_response`. It then adds the
+vote to the response's headers.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 The caller's half of a transaction over HTTP, which the adapters for HTTP clients share.
 
 Before a client sends a request, `Origins.export` registers it with the current transaction, which provides the
-transaction header. The called service, or *callee*, says in a header of its response whether it can commit. That is its
-*vote*, which `receive_response` passes to the transaction.
+transaction header. The callee returns its vote in a header of the response, and `receive_response` passes that to the
+transaction.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
 """
 The HTTP responses of a request that has joined its caller's transaction.
 
-Each response carries a *vote*, which tells the caller whether the request's work can commit. The vote is a header,
-but it is only known once that work has been prepared. So `HeldASGIResponse` and `HeldWSGIResponse` *hold back* the
-application's response until then, and *release* it with the vote added. A `MiddlewareResponse` is sent instead if the
-request cannot join, or if the handler raises an exception.
+The vote is a header of the response, but it is only known once the request's work has been prepared. So
+`HeldASGIResponse` and `HeldWSGIResponse` *hold back* the application's response until then, and *release* it with the
+vote added. A `MiddlewareResponse` is sent instead if the request cannot join, or if the handler raises an exception.
 """
 
 from __future__ import annotations

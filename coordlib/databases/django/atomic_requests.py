@@ -1,9 +1,9 @@
 """
 Distributed transactions in a view that runs under Django's setting `ATOMIC_REQUESTS`.
 
-Such a view is already inside a database transaction when it begins a distributed one, whose *branch* (its work in this
-database) needs the same connection. If the request's transaction has only read, we commit it early, and the branch
-*takes over* the connection. Otherwise the ORM cannot join.
+Such a view is already inside a database transaction when it begins a distributed one, whose branch needs the same
+connection. If the request's transaction has only read, we commit it early, and the branch *takes over* the connection.
+Otherwise the ORM cannot join.
 """
 
 from __future__ import annotations
@@ -124,9 +124,8 @@ def try_to_commit_early(resource: AliasResource, connection: Connection) -> bool
     rollback.
 
     Also return False if the commit turns out to have reset the search path or the role, which a stored function may
-    have set for that transaction only. The request has then lost its *tenant*, the customer whose data it was set to
-    use. We cannot restore that, because other variables may have been lost too and cannot be listed, so the request is
-    marked for rollback.
+    have set for that transaction only. The request has then lost its tenant. We cannot restore that, because other
+    variables may have been lost too and cannot be listed, so the request is marked for rollback.
     """
     if connection.request_has_changes or connection.needs_rollback:
         return False

@@ -1,5 +1,5 @@
 """
-One transaction's work in one of Django's databases, which is called a *branch*.
+A transaction's branch in one of Django's databases.
 
 While a branch lasts, it is the `owner` of its connection, and is shown each statement before it runs. `DjangoBranch`
 takes part in two-phase commit. `SavepointBranch` takes its place in Django's `TestCase`.

@@ -1,12 +1,11 @@
 """
-The declarations of the *patches* for Django's ORM, which are the methods that coordlib replaces.
+The declarations of the patches for Django's ORM.
 
 Each declaration gives the library, the module and name of the method, when it is replaced, and why. `needs` lists other
 private attributes that the replacement relies on. Declaring a patch changes nothing: `internals` and `patching` apply
 them, and docs/reference/patches.md is generated from them. See `coordlib.patches.Patch` for the other fields.
 
-A *branch* is one transaction's work in one database. A patch with `When.BRANCH` is applied to the single connection or
-pool that a branch uses, and not to its class.
+A patch with `When.BRANCH` is applied to the single connection or pool that a branch uses, and not to its class.
 """
 
 from __future__ import annotations

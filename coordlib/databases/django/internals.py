@@ -1,12 +1,11 @@
 """
 `Connection`, which lets a distributed transaction run on one of Django's connections. It uses Django's internals.
 
-A *branch* is a distributed transaction's work in one database. Django must neither commit it nor run a statement that
-coordlib has not seen. So `Connection` makes Django behave as in an `atomic()` block while the branch lasts, and passes
-each statement to a *guard*, which is a function that may refuse it. The module `lookup` decides what the guard
-allows, and when a branch begins.
+Django must neither commit a branch nor run a statement that coordlib has not seen. So `Connection` makes Django behave
+as in an `atomic()` block while the branch lasts, and passes each statement to a *guard*, which is a function that may
+refuse it. The module `lookup` decides what the guard allows, and when a branch begins.
 
-The constants in `catalogue` are *patches*, each of which names a method of Django. A patch's `apply` or `wrap` replaces
+The constants in `catalogue` are patches, each of which names a method of Django. A patch's `apply` or `wrap` replaces
 that method on a single object, and `remove` restores it. If the installed Django's method is not as expected, `fits`
 records the problem and returns False, and the method is not replaced.
 

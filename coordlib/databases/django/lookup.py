@@ -1,9 +1,8 @@
 """
 The replacement of the lookup `connections[alias]`, and the *guard*, which checks each statement before it runs.
 
-A *branch* is a distributed transaction's work in one database. Django has no extension point for beginning one. So
-inside a transaction, the first lookup *enlists* the current thread's connection: it begins a branch, which is the
-connection's `owner` until the transaction ends.
+Django has no extension point for beginning a branch. So inside a transaction, the first lookup enlists the current
+thread's connection: it begins a branch, which is the connection's `owner` until the transaction ends.
 
 Invariant: a statement runs on the connection that Django would have used without coordlib, because only that one has
 the request's search path, role and other state. If that connection cannot be the branch's, the statement is refused.

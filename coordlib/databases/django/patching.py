@@ -1,9 +1,9 @@
 """
 Installing the patches of Django's classes, and the other uses of its internals that need no particular connection.
 
-A *patch* is the replacement of a method, and is declared in `catalogue`. It *fits* if the installed version of Django
-has everything that the patch relies on. `fits` checks that for the method itself, and `require` for other attributes.
-On a misfit, they do not raise, but log a warning, record it for `coordlib.patches.check`, and return False.
+The patches are declared in `catalogue`. `fits` checks that the method itself fits the installed version of Django, and
+`require` checks other attributes. On a misfit, they do not raise, but log a warning, record it for
+`coordlib.patches.check`, and return False.
 """
 
 from __future__ import annotations
@@ -73,8 +73,8 @@ def guard_durable_blocks(is_allowed: Callable[[Connection], bool]) -> None:
     """
     Patch Django so that `atomic(durable=True)` can begin in a coordlib transaction, if `is_allowed` returns True.
 
-    The transaction's work on a connection, its *branch*, runs in an outermost `atomic()` block. Django refuses a
-    durable block inside any other block, so the branch's block is hidden while the durable one begins.
+    A branch runs in an outermost `atomic()` block. Django refuses a durable block inside any other block, so the
+    branch's block is hidden while the durable one begins.
     """
 
     def wrap(enter: Callable[[Any], None]) -> Callable[[Any], None]:

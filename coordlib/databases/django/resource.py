@@ -1,13 +1,12 @@
 """
 Django's ORM, on PostgreSQL (psycopg 3 or psycopg2) and on MySQL and MariaDB (mysqlclient or PyMySQL).
 
-`Django` is the *resource*, the object that the application registers for one database alias. From then on, the ORM
-takes part in distributed transactions without any change to the application's queries.
+`Django` is the resource that the application registers for one database alias. From then on, the ORM takes part in
+distributed transactions without any change to the application's queries.
 
 That works because the module `lookup` replaces Django's `connections[alias]`, which we call *the lookup*. The first
-lookup in a transaction calls `Django.begin`, which starts a *branch*, the transaction's work in this database, on the
-current thread's connection. The branch is then the connection's `owner`, and the connection behaves as in an `atomic()`
-block.
+lookup in a transaction calls `Django.begin`, which starts a branch on the current thread's connection. The branch is
+then the connection's `owner`, and the connection behaves as in an `atomic()` block.
 """
 
 from __future__ import annotations

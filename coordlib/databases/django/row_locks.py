@@ -1,9 +1,9 @@
 """
 The setting `COORDLIB_LOCKED_TABLES`, which makes Django lock rows before the application reads them by key.
 
-That prevents lost updates in code that reads a row, changes it and saves it. It applies in a *locking block*, which is
-a request that may write, or a `locking_rows()` block. A read in autocommit mode or from a replica cannot keep a lock.
-The block records it as an *unlocked read*, so that a write which may depend on it can be refused.
+That prevents lost updates in code that reads a row, changes it and saves it. It applies in a locking block. A read in
+autocommit mode or from a replica cannot keep a lock. The block records it as an *unlocked read*, so that a write which
+may depend on it can be refused.
 
 `coordlib.databases.row_locks` implements those rules for any ORM, and this module connects it to Django:
 

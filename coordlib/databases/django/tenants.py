@@ -1,9 +1,7 @@
 """
 Giving a hook the tenant that was selected on Django's connection when the hook was registered.
 
-A *tenant* is the customer whose data a request works on, and a *hook* is a function that runs after a transaction has
-committed or aborted. The *initiator*, which began the transaction, runs its hooks on the same connection. A *callee*,
-which is a service that has joined its caller's transaction, runs them on another thread, and therefore on another
+The initiator runs its hooks on the same connection. A callee runs them on another thread, and therefore on another
 connection. Without this module, such a hook could work on the wrong tenant's data.
 
 The tenant may be an attribute of Django's connection, as in django-tenants. It may also be one of PostgreSQL's

@@ -1,10 +1,10 @@
 """
 Giving a hook the thread-locals that the setting `COORDLIB_THREAD_LOCALS` lists.
 
-A *hook* is a function that runs after a transaction has committed or aborted, possibly on another thread. Django's
-middleware traditionally keeps the current customer (*tenant*) or user in a module's `threading.local`, as
-django-multitenant and django-crum do. Without that value, a hook's queries would silently cover every tenant. So a
-transaction calls `THREAD_LOCALS.capture` when a hook is registered, and restores the values while the hook runs.
+A hook may run on another thread. Django's middleware traditionally keeps the current tenant or user in a module's
+`threading.local`, as django-multitenant and django-crum do. Without that value, a hook's queries would silently cover
+every tenant. So a transaction calls `THREAD_LOCALS.capture` when a hook is registered, and restores the values while
+the hook runs.
 
 Version 0.3 copied thread-locals without being told which. So that an upgrade cannot lose a tenant silently, a project
 that lacks the setting is searched for thread-locals in use, and gets an error that lists them.

@@ -1,9 +1,8 @@
 """
-The declarations of the *patches* for PyMySQL and mysqlclient, which are the methods that coordlib replaces.
+The declarations of the patches for PyMySQL and mysqlclient.
 
 These servers continue a transaction after a failed statement, so coordlib has to see every error to know whether it may
-commit. The patches are applied to a single connection while it runs a *branch*, which is one transaction's work in one
-database. A *callee* is a service that has joined its caller's transaction.
+commit. The patches are applied to a single connection while it runs a branch.
 
 `needs` lists other private attributes that a replacement relies on. Declaring a patch changes nothing: the modules
 `pymysql_internals` and `mysqlclient_internals` apply them, and docs/reference/patches.md is generated from them.

@@ -4,7 +4,7 @@ The `ServerSession` for mysqlclient: the wrapper through which the MariaDB and M
 The driver's module is called `MySQLdb`. Only this module depends on its internals.
 
 During a transaction, the adapter has to see every statement and every error on the application's connection. The
-session arranges that by replacing methods on the connection object. `catalogue` declares each of these *patches*.
+session arranges that by replacing methods on the connection object. `catalogue` declares each of these patches.
 
 The driver wraps a C library, which has these consequences:
 

@@ -2,7 +2,7 @@
 The `ServerSession` for PyMySQL: the wrapper through which the MariaDB and MySQL adapter uses one of its connections.
 
 During a transaction, the adapter has to see every statement and every error on the application's connection. The
-session arranges that by replacing methods on the connection object. `catalogue` declares each of these *patches*.
+session arranges that by replacing methods on the connection object. `catalogue` declares each of these patches.
 
 Only this module depends on the driver's internals.
 """

@@ -1,10 +1,9 @@
 """
 Two-phase commit on MariaDB 10.5 or later and MySQL 8.0.30 or later.
 
-A *branch* is one transaction's work in one database. It runs between XA START and XA END. It then *votes*, which means
-that it promises with XA PREPARE that it can commit, or else rolls back. Once the outcome has been decided, it is
-*finished* with XA COMMIT or XA ROLLBACK. Its name in these statements, the *XID*, consists of the ids of the
-transaction (`gtid`) and of the branch (`bqual`). A *session* is the server's side of one connection.
+A branch runs between XA START and XA END. It then votes with XA PREPARE, or else rolls back. Once the outcome has been
+decided, it is finished with XA COMMIT or XA ROLLBACK. Its name in these statements, the *XID*, consists of the gtid and
+the bqual. A *session* is the server's side of one connection.
 
 `MariaDB` stands for the database. It checks the server, begins branches, and finishes the prepared branches that a
 failed process has left behind. `MariaDBBranch` runs one branch on its connection. `ServerKind` has the SQL and the

@@ -1,7 +1,7 @@
 """
 The requirements and the SQL in which MariaDB and MySQL differ. Each has a subclass of `ServerKind`.
 
-A *branch* is a transaction's work in one database, which runs as an XA transaction on the server.
+A branch runs as an XA transaction on the server.
 """
 
 from __future__ import annotations

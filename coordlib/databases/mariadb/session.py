@@ -2,9 +2,9 @@
 The interface through which the MariaDB and MySQL adapter uses a connection of either PyMySQL or mysqlclient.
 
 A *session* is the server's side of one connection, and has nothing to do with an ORM's sessions. The adapter in
-`resource` uses a `ServerSession` for two things: to run its own statements, and to *intercept* those of the
-application during a *branch*, which is one transaction's work in one database. Intercepting means replacing methods on
-the connection object, so that the adapter sees every statement and every error. Each such replacement is a *patch*.
+`resource` uses a `ServerSession` for two things: to run its own statements, and to *intercept* those of the application
+during a branch. Intercepting means patching methods of the connection object, so that the adapter sees every statement
+and every error.
 
 `pymysql_internals` and `mysqlclient_internals` implement the interface, and `drivers.session_of` chooses between them.
 """

@@ -1,10 +1,10 @@
 """
 The declarations of the patches for psycopg, which `psycopg_internals` applies.
 
-A *patch* replaces an attribute of another library. Its declaration gives the library, the module, the attribute, the
-time at which it is applied, and the reason. `When.BRANCH` means that it is applied to a single connection, for a
-transaction that uses it. `needs` lists further private names that coordlib relies on. If an essential patch does not
-match the installed version, coordlib raises `ConfigError`. See `coordlib.patches`.
+A patch's declaration gives the library, the module, the attribute, the time at which it is applied, and the reason.
+`When.BRANCH` means that it is applied to a single connection, for a transaction that uses it. `needs` lists further
+private names that coordlib relies on. If an essential patch does not match the installed version, coordlib raises
+`ConfigError`. See `coordlib.patches`.
 """
 
 from __future__ import annotations

@@ -6,8 +6,7 @@ in its id, the bqual:
 
 * The *transaction number* (xid), which the server assigns at a transaction's first write. `pg_xact_status` reports the
   outcome for that number.
-* The server's *system identifier*, which differs between unrelated servers, and its *timeline*, which increases with
-  each failover. Either is `UNKNOWN` if the server refuses to reveal it.
+* The server's system identifier and timeline (see `identity`). Either is `UNKNOWN` if the server refuses to reveal it.
 
 The status is proof only if the number still belongs to the same transaction, which may not be so on another server or
 after a failover. With proof, `Finish.found` compares the outcome with the decision. Without it, the result is

@@ -1,17 +1,14 @@
 """
 Two-phase commit on PostgreSQL 13 or later, for any driver.
 
-A *branch* is one transaction's work in one database. It is an ordinary PostgreSQL transaction until it *votes*, which
-means that it promises with PREPARE TRANSACTION that it can commit, or else rolls back. Once the outcome has been
-decided, it is *finished* with COMMIT PREPARED or ROLLBACK PREPARED, on any connection. Its name in these statements,
-the *gid*, consists of the ids of the transaction (`gtid`) and of the branch (`bqual`).
+A branch is an ordinary PostgreSQL transaction until it votes with PREPARE TRANSACTION, or else rolls back. Once the
+outcome has been decided, it is finished with COMMIT PREPARED or ROLLBACK PREPARED, on any connection. Its name in these
+statements, the *gid*, consists of the gtid and the bqual.
 
-A prepared branch may no longer exist by the time that it is finished. So before it prepares, it adds *evidence* to its
-bqual, from which any process can usually tell how it ended (see the module `evidence`). The evidence consists of:
-
-* The *transaction number* (`xid`), which the server assigns when a transaction first writes or locks a row.
-* The server's *system identifier*, which differs between unrelated servers.
-* The server's *timeline*, which increases with each failover.
+A prepared branch may no longer exist by the time that it is finished. So before it prepares, it adds evidence to its
+bqual, from which any process can usually tell how it ended (see the module `evidence`). The evidence consists of the
+transaction number (`xid`), which the server assigns when a transaction first writes or locks a row, and the server's
+system identifier and timeline (see `identity`).
 
 The *WAL* is the server's write-ahead log, and an *LSN* is a position in it. A method whose name ends in `_gen` returns
 a `Flow`: a generator that yields each call to the driver, so that it works with blocking and asynchronous drivers.

@@ -5,10 +5,9 @@ Everything that depends on the internals of psycopg 3.
 psycopg. The methods of that class return a `Flow`: a generator that yields results on a blocking connection, and
 awaitables on an asynchronous one.
 
-During a *branch*, which is one transaction's work in one database, the connection can have a *guard*. That makes the
-driver refuse `commit()` and `rollback()`, so that the application cannot end the branch. The guard and the other
-replacements of psycopg's attributes are *patches*, which `catalogue` declares. A patch *fits* if the installed version
-of psycopg has the names that it needs. One that does not fit is recorded, and `patches.check` reports it later.
+During a branch, the connection can have a *guard*. That makes the driver refuse `commit()` and `rollback()`, so that
+the application cannot end the branch. The guard and the other replacements of psycopg's attributes are patches, which
+`catalogue` declares. One that does not fit the installed version is recorded, and `patches.check` reports it later.
 
 The adapter's own statements bypass the driver's cursors, which are slower and would begin a transaction of their own.
 That also lets one thread send a statement to several servers before it waits for the first answer.

@@ -1,9 +1,8 @@
 """
 The public class `PostgreSQL`, which lets a database take part in transactions through psycopg 3.
 
-A *branch* is one transaction's work in one database, and is named by the ids of the transaction (`gtid`) and of the
-branch (`bqual`). `protocol` implements branches and two-phase commit for any driver. This module adds what depends on
-psycopg: opening connections, and a second pool for the asynchronous ones.
+`protocol` implements branches and two-phase commit for any driver. This module adds what depends on psycopg: opening
+connections, and a second pool for the asynchronous ones.
 
 There are four ways to begin a branch. `begin`, which is inherited, and `abegin` use one of the resource's own
 connections. `enlist` and `aenlist` use a connection that the application passes in.

@@ -1,4 +1,13 @@
-"""SQLAlchemy. Start with `resource`, which defines the public classes and describes the other modules."""
+"""
+SQLAlchemy. Start with `resource`, which defines the public classes and describes the other modules.
+
+Inside a transaction, the sessions and connections of an engine share one connection, and each of them is a *borrower*.
+A borrower's commit is *provisional*: it only moves a savepoint forward, and a rollback returns to that savepoint. The
+*impact* of its statements is a set of flags for what they do or may do, such as `WRITES`.
+
+An engine is *registered* once its resource has been passed to `Cluster.resource`. The *enlisted session* is the one
+that `Transaction.enlist` returns. The *adapter* is the PostgreSQL or MariaDB resource for the engine's driver.
+"""
 
 from typing import Any
 

@@ -1,11 +1,11 @@
 """
 The record of what each SQLAlchemy session or connection has done, from which `sharing` decides what it may do next.
 
-Each session or connection is a *borrower*. Outside a coordlib transaction, it has a pooled connection of its *own*.
-Inside one, it takes turns with the other borrowers on the transaction's single *shared* connection.
+Outside a coordlib transaction, a borrower has a pooled connection of its *own*. Inside one, it takes turns with the
+other borrowers on the transaction's single *shared* connection.
 
-The *impact* of its statements is a set of flags for what they do or may do, such as `WRITES`. `UNOBSERVED` means that
-the application has obtained the driver's connection, on which it can run statements that coordlib does not see.
+The impact `UNOBSERVED` means that the application has obtained the driver's connection, on which it can run statements
+that coordlib does not see.
 
 An *implicit lock* is a row lock that coordlib takes before a borrower reads a table from the option `locked_tables`.
 """

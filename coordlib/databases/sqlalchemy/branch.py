@@ -1,12 +1,12 @@
 """
-A transaction's *branch* in a SQLAlchemy engine, which is its part in that engine's database.
+A transaction's branch in a SQLAlchemy engine.
 
-The branch owns the connection that the transaction's sessions share. A session's commit is only *provisional*: it moves
-a savepoint forward. At the end of the transaction, the branch keeps the work up to that savepoint, and *votes* on the
-real commit by preparing.
+The branch owns the connection that the transaction's sessions share. A session's commit is only provisional. At the end
+of the transaction, the branch keeps the work up to the last provisional commit, and votes on the real commit by
+preparing.
 
-The application does not commit the *enlisted* session, which `Transaction.enlist` returns. Instead, the branch commits
-it provisionally before the vote, which is called *flushing* the branch.
+The application does not commit the enlisted session. Instead, the branch commits it provisionally before the vote,
+which is called *flushing* the branch.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ class SQLAlchemyBranch(OrmBranch[EngineResource[Any]]):
     """
     A transaction branch on a connection from an engine's pool.
 
-    The SQL for two-phase commit comes from an *adapter*, the PostgreSQL or MariaDB resource for the engine's driver.
-    `OrmBranch` forwards to a branch of that adapter, which begins with the application's first statement.
+    The SQL for two-phase commit comes from the adapter. `OrmBranch` forwards to a branch of that adapter, which begins
+    with the application's first statement.
 
     Args:
         lock: Returns a context manager that gives one thread or task exclusive use of the connection.

@@ -1,15 +1,14 @@
 """
 The PostgreSQL adapter on the connections of an asynchronous SQLAlchemy engine, with psycopg or asyncpg.
 
-The *adapter* in `postgresql.protocol` implements two-phase commit. It writes each operation as a `Flow`: a generator
+The adapter in `postgresql.protocol` implements two-phase commit. It writes each operation as a `Flow`: a generator
 that yields the results of its calls to the driver. With an asynchronous driver these are awaitables. SQLAlchemy runs
 blocking code in a greenlet (`greenlet_spawn`), where `await_only` waits for an awaitable without blocking the event
 loop. This module runs the flows in the same way, so the adapter's blocking methods work only inside such a greenlet.
 
 The adapter uses two kinds of connection:
 
-* A *branch*, which is one transaction's work in one database, runs on a connection from the engine's pool. That
-  connection belongs to the application's event loop.
+* A branch runs on a connection from the engine's pool. That connection belongs to the application's event loop.
 * The adapter's *own* connections list and finish prepared branches. Any thread may need to do that, so each of these
   connections has a private event loop. See `_OwnConnection`.
 

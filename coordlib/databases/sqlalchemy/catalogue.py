@@ -1,13 +1,12 @@
 """
 The declarations of the patches for SQLAlchemy, which the other modules of this package apply.
 
-A *patch* replaces a function of another library. Its declaration gives the module, the target, the time at which it is
-applied (`when`), and the reason, which appears in docs/reference/patches.md. `needs` lists further private names that
-coordlib relies on, and `argument_count` is the number of arguments that the target must take. If an essential patch
-does not match the installed version, coordlib raises `ConfigError`. See `coordlib.patches`.
+A patch's declaration gives the module, the target, the time at which it is applied (`when`), and the reason, which
+appears in docs/reference/patches.md. `needs` lists further private names that coordlib relies on, and `argument_count`
+is the number of arguments that the target must take. If an essential patch does not match the installed version,
+coordlib raises `ConfigError`. See `coordlib.patches`.
 
-An engine is *registered* once its resource has been passed to `Cluster.resource`. The *owner* of a session is the
-transaction, if any, of the code that used the session last.
+The *owner* of a session is the transaction, if any, of the code that used the session last.
 """
 
 from __future__ import annotations

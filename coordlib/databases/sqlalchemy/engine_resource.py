@@ -1,11 +1,11 @@
 """
 What the blocking and the asynchronous resource for SQLAlchemy have in common.
 
-Both leave two-phase commit to an *adapter*, which is coordlib's PostgreSQL or MariaDB resource. They add the hooks
-through which the engine's sessions join transactions, and a time limit for opening the engine's connections.
+Both leave two-phase commit to an adapter. They add the hooks through which the engine's sessions join transactions, and
+a time limit for opening the engine's connections.
 
-A *branch* is the part of a transaction that runs in this database. After a crash, *recovery* lists the branches that
-were left prepared with `prepared`, and commits or rolls back each one with `finish`.
+After a crash, recovery lists the branches that were left prepared with `prepared`, and commits or rolls back each one
+with `finish`.
 """
 
 from __future__ import annotations

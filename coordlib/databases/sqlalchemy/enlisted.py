@@ -1,5 +1,5 @@
 """
-The *enlisted* session, which is the one that `Transaction.enlist` returns.
+The enlisted session, which is the one that `Transaction.enlist` returns.
 
 The application need not commit it, because coordlib does so at the end of the transaction. Anything that discards its
 work therefore has to abort the whole transaction.

@@ -4,8 +4,8 @@ The helpers that depend on SQLAlchemy's private names, collected here so that a 
 The rest of this package calls them. They fall into these groups: checking the private names, inspecting and correcting
 sessions, working with pools, intercepting transaction options, limiting the time to connect, and asynchronous engines.
 
-A *patch* replaces one of SQLAlchemy's functions, and is declared in `catalogue`. It *fits* if the installed version has
-the names that it needs. One that does not fit is recorded, and `patches.check` reports it later.
+The patches of SQLAlchemy's functions are declared in `catalogue`. One that does not fit the installed version is
+recorded, and `patches.check` reports it later.
 
 Apart from the targets of patches, only two private names are used elsewhere. `pool.Checkout` stands in for a pooled
 connection, so it has and calls `_close_special`. And `unregistered` reads `_pool._dialect` itself, because it must work

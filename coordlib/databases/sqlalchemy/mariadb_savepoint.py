@@ -1,9 +1,8 @@
 """
 Provisional commits on MariaDB and MySQL.
 
-A *branch*, which is one database's part of a distributed transaction, cannot really commit when the application's
-session does. So a commit only moves a savepoint forward, and a rollback returns to it. `savepoints.Savepoint` documents
-the methods. An *impact* is a set of flags for what statements do or may do.
+A branch cannot really commit when the application's session does. So a commit only moves a savepoint forward, and a
+rollback returns to it. `savepoints.Savepoint` documents the methods.
 """
 
 from __future__ import annotations

@@ -7,9 +7,6 @@ next user or refuses. Each transaction has a `UsedSessions`, which cleans up its
 * *Plain* code is code that runs outside any transaction. A session's *user* is either plain code or a transaction.
 * The *owner* is the transaction that used the session last, or None if plain code did.
 * The *caller* is the transaction of the running code, or None if that code is plain.
-* A *callee* is a service that has joined the transaction of another process. It *votes* on the commit when its work is
-  done, and learns the outcome later.
-* A *registered* engine is one whose resource has been passed to `Cluster.resource`.
 * A transaction's `has_committed` is None while this process still works on it, and True only if it is known to have
   committed. So `not has_committed` means that it has aborted or still may.
 

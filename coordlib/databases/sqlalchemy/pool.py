@@ -6,12 +6,11 @@ connection. Outside a transaction, a checkout forwards everything to a pooled co
 borrows the `SharedConnection` that all sessions of that transaction use. It can pass from one mode to the other,
 because a session often outlives a transaction.
 
-Here, a *transaction* is one of coordlib's, and its *branch* is its part in this database. A *database transaction* is
-what a session believes it has, from its first statement to its commit or rollback. The *caller* is the current
-transaction of the running code, or None.
+Here, a *transaction* is one of coordlib's. A *database transaction* is what a session believes it has, from its first
+statement to its commit or rollback. The *caller* is the current transaction of the running code, or None.
 
 The sessions of a transaction take *turns* on the shared connection. A turn lasts from a session's first statement to
-its commit or rollback. Both are *provisional*: a commit only moves a savepoint forward, and a rollback returns to it.
+its commit or rollback. Both are provisional.
 """
 
 from __future__ import annotations

@@ -1,17 +1,15 @@
 """
 Provisional commits on PostgreSQL. See `savepoints` for the idea and the interface.
 
-The *branch*, a distributed transaction's work in this database, really commits only after its *vote* in the two-phase
-commit. Until then, the application's commit moves a savepoint forward, and its rollback returns to that savepoint. An
-`Impact` is a set of flags for what some statements do or may do.
+The branch really commits only after its vote. Until then, the application's commit moves a savepoint forward, and its
+rollback returns to that savepoint.
 
 A real COMMIT also checks deferred constraints and ends *local* settings, such as those of SET LOCAL. A provisional
 commit therefore checks the constraints too, and sets each local setting back to its earlier value. *Session* settings,
 such as those of a plain SET, outlast a commit.
 
-Settings matter because applications often use them to select a *tenant*, the customer whose data the connection shows.
-They do so with variables of their own, or with the search path and the role, which together are the connection's
-*identity*.
+Settings matter because applications often use them to select a tenant. They do so with variables of their own, or with
+the search path and the role, which together are the connection's *identity*.
 
 Invariant: a statement runs with the identity that it would have had after real commits, or it is refused. Settings that
 appear in the text of a statement can be restored. But if a stored function changes the identity, the server does not

@@ -2,9 +2,8 @@
 SQLAlchemy 2, over PostgreSQL (psycopg, psycopg2 or asyncpg) and over MySQL and MariaDB (PyMySQL or mysqlclient).
 
 coordlib attaches at the engine's pool, underneath the sessions, which run their own unmodified code. Inside a
-transaction, all sessions share one connection. A session's `commit()` is only *provisional*, which means that it moves
-a savepoint forward. At the end of the transaction, two-phase commit decides the fate of everything before that
-savepoint.
+transaction, all sessions share one connection. A session's `commit()` is only provisional, and moves a savepoint
+forward. At the end of the transaction, two-phase commit decides the fate of everything before that savepoint.
 
 This module has the public classes. Their base class is in `engine_resource`, and their part in one transaction is in
 `branch`. From the top down, the other layers are:

@@ -1,8 +1,8 @@
 """
 The option `locked_tables`, which makes an engine lock rows before the application reads them by key.
 
-That prevents lost updates in code that reads a row, changes it and saves it. It applies inside a *locking block*, which
-is a web request that may write or a `locking_rows()` block. A *key* is a table's primary key or any other unique key.
+That prevents lost updates in code that reads a row, changes it and saves it. It applies inside a locking block. A *key*
+is a table's primary key or any other unique key.
 
 `coordlib.databases.row_locks` decides which rows a statement needs locked, for any ORM. This module connects it to
 SQLAlchemy. The resource calls `lock_tables`, which reads the tables' keys from SQLAlchemy's metadata and adds two

@@ -1,11 +1,10 @@
 """
 Provisional commits, which imitate COMMIT and ROLLBACK inside a branch.
 
-A *branch* is the part of a distributed transaction that runs in one database, so it cannot really commit when the
-application's session does. It commits only after its *vote*, which is the first phase of two-phase commit. Until then,
-one savepoint separates the work that the application has committed from the work that it has not. A commit moves the
-savepoint forward, and a rollback returns to it. `SharedConnection` decides when to do either, and passes in the
-*impact* of the statements, which is a set of flags for what they do or may do.
+A branch cannot really commit when the application's session does. It commits only after its vote. Until then, one
+savepoint separates the work that the application has committed from the work that it has not. A commit moves the
+savepoint forward, and a rollback returns to it. `SharedConnection` decides when to do either, and passes in the impact
+of the statements.
 
 A provisional commit must also imitate the effect of a real one on the connection's *settings*, such as PostgreSQL's
 search path and role. A real commit ends the *local* settings, which are made with SET LOCAL.

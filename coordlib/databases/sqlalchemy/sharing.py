@@ -1,13 +1,11 @@
 """
 The rules by which SQLAlchemy's sessions take turns on the single connection of a branch.
 
-A *branch* is the part of a distributed transaction that runs in one database. It has a single connection, although the
-application may open several sessions or connections, and expects them to be independent. Each of them is a *borrower*.
-`pool.Checkout` reports each borrower's statements, commits and rollbacks to the branch's `SharedConnection`, which
-either gives the borrower what a connection of its own would have given it, or refuses.
+A branch has a single connection, although the application may open several sessions or connections, and expects them to
+be independent. `pool.Checkout` reports each borrower's statements, commits and rollbacks to the branch's
+`SharedConnection`, which either gives the borrower what a connection of its own would have given it, or refuses.
 
-A borrower's commit is *provisional*: it only moves a savepoint forward, and a rollback returns to that savepoint (see
-`savepoints`). The real commit follows the branch's *vote*, which is the first phase of two-phase commit.
+A borrower's commit is provisional (see `savepoints`). The real commit follows the branch's vote.
 
 Invariant: everything after the savepoint belongs to one borrower, the *holder*, whose *turn* it is. So a commit or a
 rollback affects only that borrower's work.
@@ -16,7 +14,7 @@ A borrower is refused a turn while another has unfinished work other than plain 
 database sees only one connection, so it would let both borrowers have the lock. A call of a stored function counts too,
 because it may have changed the connection's settings.
 
-The *enlisted session* is the one that `Transaction.enlist` returns. coordlib commits it on the application's behalf.
+coordlib commits the enlisted session on the application's behalf.
 
 These fields of a `Borrower` (see `borrowers`) are used throughout:
 
@@ -258,8 +256,8 @@ class SharedConnection:
         Let `borrower` use the connection, and pass the reason for any refusal from now on to `report`.
 
         An application can set up each connection in a listener for the pool's `checkout` event, for example to select a
-        *tenant*: the customer whose data the connection shows, through settings such as the search path or the role.
-        Return True if the caller still has to run those listeners on the shared connection for this borrower.
+        tenant through settings such as the search path or the role. Return True if the caller still has to run those
+        listeners on the shared connection for this borrower.
 
         Args:
             check_out: Takes a connection from the engine's pool.

@@ -1,8 +1,8 @@
 """
 Merge strategies for the keys of eventual maps (state-based CRDTs).
 
-Each process writes to its own copy of a map, called a *replica*, so two processes can change a key concurrently. The
-map's strategy decides what the key holds once their replicas have exchanged those changes.
+Each process writes to its own replica of a map, so two processes can change a key concurrently. The map's strategy
+decides what the key holds once their replicas have exchanged those changes.
 
 The *state* of a key is a byte string with its value and whatever is needed to merge it. `merge` is commutative,
 associative and idempotent, so replicas that have received the same states, in any order and any number of times, end up

@@ -11,8 +11,7 @@ from coordlib.eventual.strategies.tables import decode_tables
 
 __all__ = ["Causal", "sort_key"]
 
-# A write is identified by the two fields of its `Stamp`: its *run*, which is one lifetime of the writing process, and
-# its time.
+# A write is identified by the two fields of its `Stamp`: its run and its time.
 _Seen: TypeAlias = dict[int, int]  # run -> time of its latest write
 _Values: TypeAlias = dict[tuple[int, int], bytes]  # (run, time) of a write -> its value
 

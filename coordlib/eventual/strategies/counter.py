@@ -1,8 +1,7 @@
 """
 The strategy "counter", whose value is the sum of what all writers have added. `Strategy` describes the methods.
 
-A *run* is one lifetime of a writing process, and a *replica* is one copy of the map. A deleted counter leaves a
-*tombstone*, a state in which every total is marked as removed. Replicas eventually forget tombstones.
+A deleted counter leaves a tombstone in which every total is marked as removed. Replicas eventually forget tombstones.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
 """
 The strategy "last-writer-wins", which is the only one whose values can have a time to live.
 
-A *state* is the byte string that a replica stores for one key, or b"" if the key was never written. It holds either a
-value or a *tombstone*, which records a deletion. Its *stamp* identifies the write, by a time and a random number for
-the writing process. Its `live_until_ms` is the time until which this value, or one that it replaced, may still exist on
-some replica. The tombstone is needed until then. `Strategy` documents the methods.
+A key's state is b"" if the key was never written. Otherwise it holds either a value or a tombstone. Its stamp
+identifies the write, by a time and a random number for the writing process. Its `live_until_ms` is the time until which
+this value, or one that it replaced, may still exist on some replica. The tombstone is needed until then. `Strategy`
+documents the methods.
 """
 
 from __future__ import annotations

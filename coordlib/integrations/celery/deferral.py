@@ -1,7 +1,7 @@
 """
 Holding back Celery's tasks until the transaction that sends them commits. `coordlib.defer_until_commit` installs this.
 
-Such a task is *deferred*: it is published after the commit, and dropped after an abort. Sending a task passes through
+Such a task is deferred: it is published after the commit, and dropped after an abort. Sending a task passes through
 `Task.apply_async`, `Celery.send_task` and kombu's `Producer.publish`. We only defer the last step, in which kombu
 publishes the task and its `task-sent` event. Celery still routes the task and sends its signals at once, so that their
 receivers can add details of the current request, such as its trace, to the headers. Further patches defer revocations

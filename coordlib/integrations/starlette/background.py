@@ -2,9 +2,9 @@
 Making the background tasks of Starlette and FastAPI wait for the commit of the transaction that created them.
 
 Starlette runs a request's background tasks after it has sent the response, and before FastAPI closes the dependencies
-with `yield`. A *joined* request runs in the transaction of its *caller*, the process that sent it. The caller commits
-only after it has the response, so the outcome is not known yet when the tasks would run. So we patch `BackgroundTask`:
-a task remembers its transaction when it is created, and runs only if that transaction commits.
+with `yield`. The caller of a joined request commits only after it has the response, so the outcome is not known yet
+when the tasks would run. So we patch `BackgroundTask`: a task remembers its transaction when it is created, and runs
+only if that transaction commits.
 
 A task runs in one of two places:
 

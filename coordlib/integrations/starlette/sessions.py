@@ -6,8 +6,8 @@ request, which has no coordlib transaction, the background tasks have run by the
 its commit, so the module `background` may run them after the request, where they would find the session closed.
 
 Unlike a closed file, a closed session raises no error. It would ignore changes to its former objects, and would write
-without the request's *tenant*. By that we mean the schema map and the database settings with which the request has
-selected one customer's data on its connection. So we record the objects and the tenant, and restore them for the tasks.
+without the request's tenant, which the request has selected with a schema map and the database settings of its
+connection. So we record the objects and the tenant, and restore them for the tasks.
 
 Invariant: a task finds the session as the handler left it, or gets `UsageError` from its first statement.
 """

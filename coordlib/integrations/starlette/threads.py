@@ -6,9 +6,9 @@ deadlock: request A has locked a row, other requests fill all threads while they
 thread to finish its work. So a patch of AnyIO's `run_sync` gives A a `CapacityLimiter` of its own, which allows as many
 threads as the shared one. This applies in two cases:
 
-* The request has *joined* a transaction, which means that it runs in the transaction of the process that sent it.
-* The request holds rows of a *locked table*, which is one whose rows coordlib locks before they are read. A
-  `LockingBlock` stands for such a request. See `coordlib.databases.row_locks`.
+* The request has joined its caller's transaction.
+* The request holds rows of a locked table. A `LockingBlock` stands for such a request. See
+  `coordlib.databases.row_locks`.
 """
 
 from __future__ import annotations

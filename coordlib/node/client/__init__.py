@@ -1,7 +1,7 @@
 """
 The client that runs behind every cluster object, and sends the application's requests to the members.
 
-The *kernel* is the client's logic, which performs no I/O. Start reading at `kernel`, which is built from these parts:
+Start reading at `kernel`, which is built from these parts:
 
 * `session` sends requests to the leader, and keep-alives that show that this process is still running. It uses
   `lock_notices` to learn of granted and broken locks, and `lock_expiries` to enforce their ttls. It records the

@@ -1,9 +1,8 @@
 """
 The client's side of local queries: choosing a member to ask, and switching to another if it does not respond.
 
-A local query is one that any member answers from its own state, without the leader. Watches and the copies of
-sequential maps use them to poll for changes. Such a *long poll* is answered when something changes, or after
-`LONG_POLL_MS`.
+Watches and the copies of sequential maps use local queries to poll for changes. Such a long poll is answered when
+something changes, or after `LONG_POLL_MS`.
 
 The application, through `ClientKernel`, submits *requests*. A request's `sequence` holds the log index that the member
 must have applied before it answers. Requests with the same index and body ask the same *question*, and share one

@@ -1,10 +1,9 @@
 """
 The leader's notices that a lock was granted or broken, and the requests that wait for them.
 
-The leader sends a *notice* without being asked, so a waiter normally gets its lock without a further request. A notice
-identifies an acquisition by its session and its *sequence*, which is the number that the session gave to the command
-that requested the lock. A lock is *broken* when it is taken from its holder by force. `SessionClient` passes both the
-notices and the waiting requests here.
+The leader sends a notice without being asked, so a waiter normally gets its lock without a further request. A notice
+identifies an acquisition by the session and the sequence of the command that requested the lock. A lock is *broken*
+when it is taken from its holder by force. `SessionClient` passes both the notices and the waiting requests here.
 """
 
 from __future__ import annotations

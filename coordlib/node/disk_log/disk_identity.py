@@ -1,11 +1,10 @@
 """
 The identity of this node's disk, and the highest position that its log has reached. This module performs no I/O.
 
-The *identity* is a small file that says which member and cluster the disk belongs to. A *position* is the (term, index)
-of a log's last entry. Positions are compared by term first.
+The identity file says which member and cluster the disk belongs to.
 
 Raft relies on a disk keeping what it has acknowledged, but a disk can lose data, for example when an old copy of
-`data_dir` is put back. To detect this, the other members (its *peers*) remember the highest position that the disk has
+`data_dir` is put back. To detect this, the other members remember the highest log position that the disk has
 acknowledged to them. A disk that reports a lower position after a restart must not vote until it has caught up.
 
 However, the position can also fall without any loss, because a leader may truncate a follower's log to remove

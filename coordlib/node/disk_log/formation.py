@@ -3,7 +3,7 @@ How members that do not belong to a cluster yet form or join one. This module pe
 
 The member's kernel uses a `Formation` in place of its log until the member belongs to a cluster. Members exchange
 *announcements*, which state the sender's cluster id (b"" if it has none) and the random id of its disk. A member is
-*empty* if its disk belongs to no cluster. Each decision is stored in the disk's *identity file* before it is announced.
+*empty* if its disk belongs to no cluster. Each decision is stored in the disk's identity file before it is announced.
 
 An empty member announces itself to all configured members. If one of them belongs to a cluster, it answers with a
 `Form` message, which is an invitation to join. Otherwise they form a new cluster:
@@ -31,9 +31,9 @@ be present and empty still gives protection. `bootstrap=True` gives that up.)
 A member whose directory was wiped never forms a cluster, because any member of the old cluster reports which disk
 belongs to its name. The wiped member sees that this is not its own disk: it is *refused*, and stops with a StartError.
 
-The members that form a cluster are its *founders*. `Membership.version` is 0 until their list first changes. After
-that, for example when a node is added or replaces a lost disk, an empty member receives a `MemberList` instead of
-`Form`. It joins once the leader has recorded its disk in that list.
+`Membership.version` is 0 until the list of founders first changes. After that, for example when a node is added or
+replaces a lost disk, an empty member receives a `MemberList` instead of `Form`. It joins once the leader has recorded
+its disk in that list.
 """
 
 from __future__ import annotations

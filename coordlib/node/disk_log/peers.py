@@ -1,14 +1,14 @@
 """
-Tracks the other members (the *peers*), and decides which of them to trust. This module performs no I/O.
+Tracks this member's peers, and decides which of them to trust. This module performs no I/O.
 
 A disk that was wiped, copied or swapped may have lost votes and entries that other members rely on, so it must not take
-part in Raft. Each disk therefore has a random id, and the cluster *records* one disk id for each member's name. On
-every new connection, a member sends an *announcement* with its cluster id, its disk id and the position of its log.
+part in Raft. Each disk therefore has a random id, and the cluster records one disk id for each member's name. On every
+new connection, a member sends an *announcement* with its cluster id, its disk id and the position of its log.
 `Formation` and `ReplicatedLog` pass the announcements here, and the member's kernel reports connections and member
 lists.
 
-The *founders* are the members that formed the cluster. A node *is formed* once it belongs to a cluster. It keeps its
-own disk id, the cluster id and the member list in its *identity file* (`storage.base.DiskIdentity`).
+A node *is formed* once it belongs to a cluster. It keeps its own disk id, the cluster id and the member list in its
+identity file (`storage.base.DiskIdentity`).
 
 Invariant: a peer is *trusted* only if the current run of its process has announced this cluster's id and the disk
 recorded for its name. Only messages from trusted peers reach consensus.
@@ -31,12 +31,7 @@ __all__ = ["Peer", "Peers"]
 
 
 class Peer:
-    """
-    This node's information about another member.
-
-    A *position* is the (term, index) of a log's last entry. A *run* is one lifetime of the member's process, and is
-    identified by a random *incarnation* number.
-    """
+    """This node's information about another member."""
 
     __slots__ = (
         "acknowledged",

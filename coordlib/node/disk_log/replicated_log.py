@@ -4,13 +4,13 @@ An `OrderedLog` that the members keep themselves, using Raft and their own disks
 `ReplicatedLog` wraps the Raft algorithm (`RawNode`, the *core*). It puts the core's writes and messages in order,
 transfers snapshots, and keeps out members whose disks have been swapped or have lost data. It has three callers:
 
-* The member's *group* (`ConsensusGroup`) proposes entries, and applies the committed ones.
-* Its *kernel* delivers incoming messages and the time.
-* Its *driver* performs the sends and writes that are queued in `Actions`, and reports when the writes are durable.
+* The member's group (`ConsensusGroup`) proposes entries, and applies the committed ones.
+* Its kernel delivers incoming messages and the time.
+* Its driver performs the sends and writes that are queued in `Actions`, and reports when the writes are durable.
 
-A *position* is the (term, index) of a log's last entry. On each new connection, a member *announces* its cluster id,
-disk id and position. It is *trusted* if both ids are the expected ones (see `peers`). If its position is below one that
-it has acknowledged, its disk has lost entries, and it is *barred* from voting until it has caught up.
+On each new connection, a member announces its cluster id, disk id and log position. It is trusted if both ids are the
+expected ones (see `peers`). If its position is below one that it has acknowledged, its disk has lost entries, and it is
+*barred* from voting until it has caught up.
 
 Invariant: a message that depends on a write is sent only after `persisted`. The core holds such messages back.
 
@@ -245,8 +245,8 @@ class ReplicatedLog:
         """
         The earliest time at which `tick` schedules the next chunk of this member's own snapshot.
 
-        On a slow disk, writing a chunk can cause a *stall*, which blocks this member for an election timeout or more.
-        One stall after another would hold up elections and reads, and clients' sessions would expire in the meantime.
+        On a slow disk, writing a chunk can cause a stall that lasts for an election timeout or more. One stall after
+        another would hold up elections and reads, and clients' sessions would expire in the meantime.
         """
         raft = self.raft
         if raft.is_pausing:  # after a stall, a leader writes nothing for a while, so that it can confirm reads

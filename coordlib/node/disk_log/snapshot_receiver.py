@@ -35,7 +35,7 @@ class SnapshotReceiver:
 
     1. `receive` takes the chunks of the snapshot file.
     2. `receive_events` takes the events of streams that this member lacks. A snapshot only refers to events, by their
-       *position* (sequence number), and every member that counts towards a quorum must have them all.
+       position, and every member that counts towards a quorum must have them all.
     3. `stored` offers the snapshot to the Raft core (`RawNode`), once the file is durable.
     4. `take_state` hands over the new state, if the core has accepted the snapshot.
 

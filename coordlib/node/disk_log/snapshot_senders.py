@@ -6,7 +6,7 @@ A follower needs a snapshot when the leader has discarded the entries that it la
 1. The leader sends a few chunks ahead. The follower answers each with the next offset that it needs, and the leader
    goes back to that offset if a chunk is lost.
 2. A snapshot refers to the events of streams, but does not contain them. The follower asks for those that it lacks, by
-   their *position*, which is an event's sequence number.
+   their position.
 3. The follower makes the file durable, passes the snapshot to its Raft core, and sends the final acknowledgement.
 
 Chunks and events have to be read from disk before they are sent, so the actions for them are queued in `Actions.disk`.

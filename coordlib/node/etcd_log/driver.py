@@ -1,9 +1,8 @@
 """
 The node thread of a member whose log is in etcd.
 
-The member's logic is in its *kernel*, which performs no I/O. This *driver* does the I/O for it. It exchanges messages
-with the other nodes, as every member's driver does. It also passes the kernel's requests for etcd to an `EtcdClient`,
-which has its own thread, and brings the replies back to the node thread.
+This driver exchanges messages with the other nodes, as every member's driver does. It also passes the kernel's requests
+for etcd to an `EtcdClient`, which has its own thread, and brings the replies back to the node thread.
 """
 
 from __future__ import annotations

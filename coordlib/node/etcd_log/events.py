@@ -6,8 +6,6 @@ keeps the retained events in memory, and every snapshot contains them. The state
 etcd in one atomic step. `snapshot_blocks` turns a snapshot into the *blocks* (byte strings) that are stored, and
 `SnapshotLoader` reads them back. Because all events must fit into memory, `EventQuota` limits their size.
 
-An event's *position* is its number among the events of all streams, counting from 1.
-
 A member of version 0.1 would leave the events out of its snapshots, so it must stop once streams are used. Two things
 ensure that it does: the first append is preceded by `Streams.introduce`, a command that it does not know, and all later
 snapshots begin with a format number that it does not know.

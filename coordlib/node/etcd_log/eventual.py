@@ -1,16 +1,14 @@
 """
 Stores the eventual maps in etcd, so that they survive the loss of all members. This module performs no I/O.
 
-Each member has its own copy of the maps, called its *replica*, and the members exchange their changes directly, by
-gossip. A replica numbers its changes in order, and `replica.log.last` is the latest *change number*.
+The members exchange the changes to their replicas directly, by gossip. A replica numbers its changes in order, and
+`replica.log.last` is the latest *change number*.
 
-In addition, the leader's `EtcdLog` saves its replica to an `Archive`, which is a list of *blocks* in etcd. A block is
-stored as one or more *pieces*, each under its own etcd key. The archive's *label* is a single value that changes with
-every write. Every new member, and every new leader, first merges the archive into its own replica.
+In addition, the leader's `EtcdLog` saves its replica to an `Archive` in etcd. Every new member, and every new leader,
+first merges the archive into its own replica.
 
-A deletion must be remembered for days, so that a stale copy of the key cannot bring the key back. The *horizon* is the
-time before which deletions may have been forgotten. A *checkpoint* is a time and the number of the last change that a
-majority of the members had by then, so it shows which deletions have become old enough. A member may live for only
+A deletion must be remembered for days, so that a stale copy of the key cannot bring the key back. The horizon and the
+checkpoints show which deletions have become old enough to forget (see `gossip.horizon`). A member may live for only
 minutes, so the archive carries the horizon and the checkpoints from one member to the next.
 
 Invariant: no replica has a higher horizon than the archive. Otherwise, if all members were replaced, the new members
@@ -101,7 +99,7 @@ class StoredMaps:
             replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
 
         # A replica that is behind the archive's horizon may have keys whose deletion the archive has forgotten. It
-        # needs a *resync*, which gives every key in the archive a new change number, and so reveals the other keys.
+        # needs a resync, which gives every key in the archive a new change number, and so reveals the other keys.
         is_resync = horizon_ms > replica.horizon_ms
         if label != self._merged_label or is_resync:
             checkpoints: list[tuple[int, int]] = []

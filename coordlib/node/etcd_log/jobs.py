@@ -1,7 +1,7 @@
 """
 Runs a member's etcd operations concurrently, each with at most one request in flight. This module performs no I/O.
 
-An *operation*, such as renewing a lease or saving a snapshot, is a generator that yields requests for etcd and is
+An operation, such as renewing a lease or saving a snapshot, is a generator that yields requests for etcd and is
 resumed with their replies. `EtcdLog` has one `Job` for each kind of operation. It calls `Job.run` when the job's
 `deadline` arrives, and `Job.replied` with each reply.
 """

@@ -1,13 +1,13 @@
 """
 The kernel of a diskless member, whose log is stored in etcd.
 
-A *kernel* is all of a member's logic without its I/O, which is left to a driver (here `EtcdDriver`). `MemberKernel`
-assumes Raft and a disk. This subclass replaces its log with an `EtcdLog`, and overrides what differs as a result:
+`MemberKernel` assumes Raft and a disk. This subclass, which `EtcdDriver` runs, replaces its log with an `EtcdLog`, and
+overrides what differs as a result:
 
 * The members are simply the processes that are registered in etcd, so no command can add or remove one.
 * The events of streams are kept in memory, so their size is limited.
-* Eventually consistent (*eventual*) maps bypass the log, and `gossip` copies their changes between members. A member
-  that closes has no disk for them, so it waits until etcd or the leader has its changes.
+* Eventual maps bypass the log, and `gossip` copies their changes between members. A member that closes has no disk for
+  them, so it waits until etcd or the leader has its changes.
 """
 
 from __future__ import annotations

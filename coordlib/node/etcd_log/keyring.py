@@ -1,8 +1,7 @@
 """
 The keys that encrypt and authenticate everything a cluster stores in etcd. This module performs no I/O.
 
-To *seal* a value is to encrypt and authenticate it, and to *open* it is the reverse. An *etcd key* is only the name
-under which a value is stored. Two kinds of cryptographic key are involved:
+An *etcd key* is only the name under which a value is stored. Two kinds of cryptographic key are involved:
 
 * A *secret* is what the operator gives to each member. A member has several while the secret is being changed.
 * A *data key* is a random key that seals the values in etcd. New values use the newest data key, and the older ones are

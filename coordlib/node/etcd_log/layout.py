@@ -16,8 +16,7 @@ tail                   the `Position` after the last record
 votes/<id>/<name>      only while a cluster moves to etcd: where the log on a former member's disk ends
 =====================  =========================================================================================
 
-Other keys are ignored. To *seal* a value is to encrypt and authenticate it with the `Keyring`, and to *open* it is the
-reverse. A *piece* is a part of a large value, cut small enough to fit into one request.
+Other keys are ignored.
 
 The storage format is described in docs/internals/formats-disk.md. Members read and watch ranges of keys, so the order
 of the names matters.

@@ -8,13 +8,11 @@ The log is a series of numbered *records* in etcd, each of which holds a batch o
 it ends. The leader is the member that is named in the key `leader`, and it alone appends records. Every member *polls*
 etcd for what is new. The module `layout` lists all the keys. These terms are used here:
 
-* An *archive* holds data that is too large for one key. There are two: the newest snapshot (`STATE`), and the eventual
-  maps (`REPLICA`), which are replicated by gossip instead of through the log. An archive's *label* is a single
-  value that holds its version, along with the writer's *notes*.
-* A *piece* is a part of a large value, cut small enough to fit into one request.
-* The *keyring* is the value of `cluster`. It holds the cluster's id, and *seals* (encrypts) and *opens* the values.
-* A member's *registration* is its key under `members/`. It is attached to the member's *lease*, etcd's timer for
-  deleting the keys of a client that has stopped. So is the key `leader`.
+* There are two archives: the newest snapshot (`STATE`), and the eventual maps (`REPLICA`). An archive's label holds its
+  version, along with the writer's *notes*.
+* The *keyring* is the value of `cluster`. It holds the cluster's id, and seals and opens the values.
+* A member's *registration* is its key under `members/`. It is attached to the member's etcd lease. So is the key
+  `leader`.
 
 Invariant: a record is written only if `tail` equals the position that the writer has read up to. The log therefore has
 no gaps or forks, and a request that arrives late or twice has no effect.

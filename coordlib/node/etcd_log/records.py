@@ -2,12 +2,11 @@
 Converts log entries to and from the records that are stored in etcd. This module performs no I/O.
 
 The leader collects entries into a *batch*, encodes it as [index of the first entry, [data of each entry]], and cuts the
-result into *pieces* that each fit into one request. Most batches are a single piece. Each piece is stored as one
-*record*, which is [previous position, term, piece, is_last]. An entry without data starts a term.
+result into pieces. Most batches are a single piece. Each piece is stored as one *record*, which is [previous position,
+term, piece, is_last]. An entry without data starts a term.
 
-An entry has an *index*, and a *term* is the number of one leadership, both as in Raft. A `Position` is the number of a
-record together with a fingerprint of its value. Because each record names the previous position, a reader notices if
-etcd's log is no longer the one that it has been reading.
+A `Position` is the number of a record together with a fingerprint of its value. Because each record names the previous
+position, a reader notices if etcd's log is no longer the one that it has been reading.
 
 `Backlog` makes the pieces on the leader, and `Records` turns them back into entries on every member.
 """

@@ -1,11 +1,10 @@
 """
 The gossip protocol, by which the replicas of eventual maps exchange their changes. This package performs no I/O.
 
-An eventual map accepts writes on any node without a quorum, so the nodes must pass those writes on to each other. A
-node is either a *member*, which is one of the cluster's servers, or a *client*, which is an application's process.
+An eventual map accepts writes on any node without a quorum, so the nodes must pass those writes on to each other.
 
-Each node keeps a *replica* of the maps, which numbers its changes 1, 2, 3 and so on (see `coordlib.eventual.replica`).
-A node follows a peer by asking it, again and again, for the changes after the last number that it has received. That
+Each node keeps a replica of the maps, which numbers its changes 1, 2, 3 and so on (see `coordlib.eventual.replica`). A
+node follows a peer by asking it, again and again, for the changes after the last number that it has received. That
 position is its *cursor*. If there is nothing new, the query waits at the peer until there is::
 
     asker ──── GossipQuery(since 7) ────▶ peer         has nothing newer, so the query waits
@@ -27,7 +26,7 @@ The modules, in reading order:
 
 They use these terms:
 
-* A *run* is one lifetime of a process. A cursor names the peer's run as well as the number of a change.
+* A cursor names the peer's run as well as the number of a change.
 * A change is *safe* once it is on a member's disk or in etcd. A *flush* is a client's wait for its changes to be safe.
 * A replica was *in sync* at a given time if it has every change that a majority of the members had at that time.
 * A replica remembers a deletion for a few days, so that a stale copy of the key cannot bring the key back. Its

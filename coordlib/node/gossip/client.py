@@ -1,19 +1,15 @@
 """
 The client's side of the gossip protocol, which keeps the eventual maps that it has opened up to date.
 
-The client has its own copy of those maps, called its *replica*, which numbers its changes 1, 2, 3 and so on. It polls
-one member for changes, and that member polls it back. A *cursor* is the position in a member's changes at which a query
-starts. Each reply has the next cursor in its field `since`.
+The client polls one member for changes, and that member polls it back. Each reply has the next cursor in its field
+`since`.
 
 The base class `Gossip` runs this exchange, and calls the methods that are overridden here. They add three things:
 
 * The client chooses its member, and switches to another if the member falls silent or is cut off from the others.
 * It *downloads* each newly opened map from the beginning, with a separate cursor in `peer.downloads`. When all maps are
   loaded, it polls them together again, with the single cursor `peer.cursor`.
-* It serves *flushes*, which wait until the client's writes are *safe*: on a member's disk or in etcd.
-
-A member was *in sync* at a given time if it has every change that a majority of the members had at that time. A
-replica's *horizon* is the time before which it may have forgotten that keys were deleted (see `horizon`).
+* It serves flushes.
 """
 
 from __future__ import annotations
@@ -392,7 +388,7 @@ class ClientGossip(Gossip):
         super().tick(now)
         if now >= self._flushes.deadline:
             self._flushes.expire(now)
-        # Forget old deletions. A *checkpoint* records which of our changes the member has by now. Once the horizon,
+        # Forget old deletions. A checkpoint records which of our changes the member has by now. Once the horizon,
         # which a client adopts from its member, has passed a checkpoint, the deletions among those changes can go.
         horizon = self.horizon
         if now >= horizon.next_checkpoint_ms and horizon.add_checkpoint(now, self._acknowledged.values()):

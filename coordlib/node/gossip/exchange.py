@@ -1,15 +1,14 @@
 """
 The gossip logic that clients and members share: polling peers for changes to eventual maps, and answering their polls.
 
-Each node has a *replica* of the maps, which numbers its changes 1, 2, 3 and so on. The node sends a peer a query for
-the changes after the last one that it has received, merges the reply, and asks again. The peer does the same in the
-other direction, so a node normally has a query waiting at each peer, and holds one from that peer.
+A node sends a peer a query for the changes after the last one that it has received, merges the reply, and asks again.
+The peer does the same in the other direction, so a node normally has a query waiting at each peer, and holds one from
+that peer.
 
 A peer's query is answered shortly after there are changes for it. In addition, each peer has a timer that fires once
 per *round*. It answers the peer's query if that has timed out, and resends ours if it seems to be lost.
 
-A change is *safe* once it is on a member's disk or in etcd, and a *flush* is a client's wait for its changes to be
-safe. The package's docstring has a diagram of the exchange.
+The package's docstring has a diagram of the exchange.
 """
 
 from __future__ import annotations
@@ -60,7 +59,7 @@ class GossipPeer:
     The state of the gossip exchange with one connected replica.
 
     An `int` that refers to a change is a number in our own replica. A `Place` is a position in the peer's replica: the
-    *run*, which is a random number that identifies one lifetime of its process, and the number of a change.
+    peer's run, and the number of a change.
     """
 
     timer_id: int  # identifies the peer's round timer, so that the timer of an earlier connection is ignored
@@ -99,7 +98,6 @@ class _Resync(NamedTuple):
     """
     The repair of a replica that was away for so long that it may have missed a deletion that is now forgotten.
 
-    A replica remembers deletions only for a few days, and its *horizon* is the time before which they may be forgotten.
     In a resync, the replica reads all keys of one member, and then deletes its own old keys that were not among them.
     """
 

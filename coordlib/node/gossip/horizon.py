@@ -1,20 +1,16 @@
 """
 Decides when a replica of the eventual maps may forget that a key was deleted. Each node's `Gossip` owns a `Horizon`.
 
-A *replica* is one process's copy of the eventually consistent maps. It numbers its changes consecutively, and exchanges
-them with other replicas. It remembers a deletion for `eventual_memory_ms`, which is a few days. A replica that was away
-for longer may still have the key, and must not bring it back. Three terms describe how this is prevented:
-
-* A replica was *in sync* at a given time if it has every change that a majority of the members had at that time.
-* A *checkpoint* is a time, together with the number of the replica's last change that a majority had by then.
-* A replica's *horizon* is a time before which deletions may have been forgotten, by this replica or by another one.
+A replica remembers a deletion for `eventual_memory_ms`, which is a few days. A replica that was away for longer may
+still have the key, and must not bring it back. A *checkpoint* is a time, together with the number of the replica's last
+change that a majority had by then.
 
 The horizon advances in two ways:
 
 * A member raises its horizon to the time of a checkpoint that is older than `eventual_memory_ms`. It then forgets the
   deletions that the checkpoint covers, except those whose own timestamps are not before the horizon.
 * A replica adopts a member's higher horizon if it has been in sync since that time, because it has then received all of
-  the forgotten deletions. Otherwise it *resyncs*: it reads everything the member has, and then deletes its own keys
+  the forgotten deletions. Otherwise it resyncs: it reads everything the member has, and then deletes its own keys
   that are older than the horizon and that the member does not have.
 
 Invariant: a replica only accepts changes from a peer that has received every deletion that the replica has forgotten.

@@ -1,17 +1,16 @@
 """
 The member's side of the gossip protocol, by which the nodes exchange their changes to eventual maps.
 
-A member has a copy of all eventual maps, called its *replica*, which numbers its changes 1, 2, 3 and so on. It polls
-the other members and its own clients for their changes, and answers their queries for its own. The base class `Gossip`
-runs this exchange, and calls the methods that are overridden here. A member also saves its replica, and advances the
-*horizon*, which is the time before which deletions may be forgotten.
+A member has a replica of all eventual maps. It polls the other members and its own clients for their changes, and
+answers their queries for its own. The base class `Gossip` runs this exchange, and calls the methods that are overridden
+here. A member also saves its replica, and advances the horizon.
 
-A peer is identified by a `Source`: a member by its name, which is a `str`, and a client by the *route* of its
-connection, which is `bytes`. A `Place` is a position in a peer's changes: the *run*, which identifies one lifetime of
-its process, and the number of a change. Our *cursor* for a peer is the place up to which we have its changes. Each
-reply has the next cursor in its field `since`. The cursors and the horizon are saved with the maps, as *notes*.
+A peer is identified by a `Source`: a member by its name, which is a `str`, and a client by the route of its connection,
+which is `bytes`. A `Place` is a position in a peer's changes: the peer's run, and the number of a change. Our cursor
+for a peer is the place up to which we have its changes. Each reply has the next cursor in its field `since`. The
+cursors and the horizon are saved with the maps, as *notes*.
 
-A change is *safe* once it is on a member's disk or in etcd. A *flush* is a client's wait for its changes to be safe:
+A client's flush is completed as follows:
 
 1. The client sets `is_flushing` in its replies to its member.
 2. That member sets `is_flushing` in its replies to the other members.
@@ -315,7 +314,7 @@ class MemberGossip(Gossip):
     def tick(self, now: int) -> None:
         """Serve the peers, forget old deletions, and start a save if one is due."""
         super().tick(now)
-        # A *checkpoint* records which of our changes a majority has by now. A few days later, the horizon is raised to
+        # A checkpoint records which of our changes a majority has by now. A few days later, the horizon is raised to
         # the checkpoint's time, and the deletions among those changes are forgotten.
         if now >= self.horizon.next_checkpoint_ms:
             self._saving.mark_notes_stale()

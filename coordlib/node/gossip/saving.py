@@ -1,20 +1,19 @@
 """
 Tracks which changes to eventual maps a member has saved, and prepares batches for the driver to write to disk.
 
-The member's *replica*, its copy of those maps, numbers its changes in order, and keeps only the latest change of each
-key. `MemberGossip` owns the `SaveProgress`. When `deadline` arrives, it calls `begin` for a batch, and it calls
-`finish` once that batch has been written. A large backlog takes several batches, all but the last of them *partial*.
+The member's replica numbers its changes in order, and keeps only the latest change of each key. `MemberGossip` owns the
+`SaveProgress`. When `deadline` arrives, it calls `begin` for a batch, and it calls `finish` once that batch has been
+written. A large backlog takes several batches, all but the last of them *partial*.
 
-A replica remembers a deleted key for a few days, and then *forgets* the deletion (see `horizon`). The next batch then
+A replica remembers a deleted key for a few days, and then forgets the deletion (see `horizon`). The next batch then
 removes that key from the disk too.
 
 Each batch is saved together with *notes*, from which the member resumes its exchange with its peers after a restart.
 They are encoded as ``[runs, peer notes]``:
 
-* A *run* is one lifetime of the process. `runs` lists the last saved change of this run and of earlier ones, so that a
-  peer that was reading an earlier run need not start from the beginning.
-* The peer notes are an encoded `_PeerNotes`, or empty. Above all they hold the *cursors*, which are the positions up to
-  which this member has received each other member's changes.
+* `runs` lists the last saved change of this run and of earlier ones, so that a peer that was reading an earlier run
+  need not start from the beginning.
+* The peer notes are an encoded `_PeerNotes`, or empty. Above all they hold the cursors for the other members.
 """
 
 from __future__ import annotations

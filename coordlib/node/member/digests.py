@@ -2,8 +2,7 @@
 The member's side of `coordlib doctor --state`, which checks that all members have the same replicated state.
 
 The command asks each member for a *digest*, which is a hash of its state at one log index, and compares the results
-(see `monitoring.comparison`). A client is identified by its *route*, which is the id of its connection. This module
-performs no I/O.
+(see `monitoring.comparison`). A client is identified by its route. This module performs no I/O.
 
 A member keeps no old states, so a client must ask for an index that the member has not passed. At that index, the
 member opens a snapshot, and hashes it in slices while it continues to apply entries. The client repeats its query until

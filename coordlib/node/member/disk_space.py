@@ -30,7 +30,7 @@ RESERVE_BYTES: Final = 32 << 20
 """
 The fixed part of the reserve, which holds two more segment files of the log.
 
-The other part is twice the size of the replicated state. Each shard (Raft group) on a disk has its own reserve.
+The other part is twice the size of the replicated state. Each shard on a disk has its own reserve.
 """
 
 LOW_BYTES: Final = 32 << 20

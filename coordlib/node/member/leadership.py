@@ -11,14 +11,13 @@ Members are *ranked* by these criteria, the most important first:
 1. Any priority above 0 beats priority 0. The priority is a setting of each member.
 2. A *fit* member beats an unfit one. A member is unfit while it keeps stalling, and while it is closing.
 3. A higher priority beats a lower one.
-4. If the cluster is split into *shards*, which are Raft groups with a leader each, every shard prefers the members in a
-   different order, so that the leaders are spread evenly (see `succession`).
+4. If the cluster is split into shards, each shard prefers the members in a different order, so that the leaders are
+   spread evenly (see `succession`).
 
-A *stall* is a period in which the node thread is blocked, for example by a slow disk. It counts here only if it lasts
-at least the minimum election timeout. That one thread writes the log, applies it, and sends heartbeats, so during a
-long stall, the other members elect a new leader anyway. After repeated shorter ones, the leader declares itself unfit
-and hands over. If the others stall too, a change of leader would only add an outage, so the leader stays, and the
-others lengthen their timeouts (see `raft.patience`).
+A stall counts here only if it lasts at least the minimum election timeout. The node thread writes the log, applies it,
+and sends heartbeats, so during a long stall, the other members elect a new leader anyway. After repeated shorter ones,
+the leader declares itself unfit and hands over. If the others stall too, a change of leader would only add an outage,
+so the leader stays, and the others lengthen their timeouts (see `raft.patience`).
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ A client acquires a lock with a command. If the lock is taken, the client then s
 the leader holds until that attempt has an outcome. An attempt is identified by the session and the sequence number of
 its command.
 
-A *route* identifies a client's connection to a member. An `Asker` says where to send a reply. It is the route itself if
-the client is connected to this member, and a tuple (member name, route) if another member has forwarded the request.
+An `Asker` says where to send a reply. It is the client's route if the client is connected to this member, and a tuple
+(member name, route) if another member has forwarded the request.
 """
 
 from __future__ import annotations

@@ -4,10 +4,10 @@ The leader's source of the cluster's two kinds of time (see docs/guide/how-it-wo
 All members must reach the same result when they apply an entry, so they cannot consult their own clocks. Instead, the
 leader's `RequestService` puts the time into the log:
 
-* *Elapsed time* measures durations, such as the TTL of a key. Each entry carries it. A new leader continues from the
-  newest entry, and advances the time with its own monotonic clock.
-* The *date* is the cluster's wall-clock time. It is the elapsed time plus a replicated *date offset*. The voters report
-  their wall clocks to the leader, which corrects the offset when a quorum of those clocks disagrees with the date.
+* Each entry carries the elapsed time, which measures durations such as the TTL of a key. A new leader continues from
+  the newest entry, and advances the time with its own monotonic clock.
+* The date is the elapsed time plus a replicated *date offset*. The voters report their wall clocks to the leader, which
+  corrects the offset when a quorum of those clocks disagrees with the date.
 
 Invariant: the elapsed time between two entries never exceeds what a monotonic clock measured between them, so nothing
 expires early.

@@ -3,11 +3,11 @@ The profiles that members exchange, which list a member's supported commands and
 
 During a rolling upgrade, members run different versions, and a member stops if it has to apply a command that it does
 not know. Each member therefore reports the *features* that it supports: the commands, and the conditions and writes
-within a transaction. The leader checks each command against them before appending it. A *peer* is another member, and
-it is *older* if it lacks a feature that this member has.
+within a transaction. The leader checks each command against them before appending it. A peer is *older* if it lacks a
+feature that this member has.
 
-A profile also has the two values by which `leadership` chooses a leader: the member's configured *priority*, and
-whether it is *fit*. A member is unfit while it is closing, or while its thread keeps stalling.
+A profile also has the two values by which `leadership` chooses a leader: the member's configured priority, and
+whether it is fit. A member is unfit while it is closing, or while its thread keeps stalling.
 
 Invariant: the leader never appends a command that would stop a connected member, or that would stop enough known
 members to lose the quorum. This module performs no I/O.

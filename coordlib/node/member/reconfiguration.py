@@ -1,10 +1,9 @@
 """
 Membership changes, in which the leader brings Raft's configuration in line with the member list.
 
-The *member list* (`machine.members`) is part of the replicated state, and records what an operator has requested.
-Raft's *configuration* is what is in force: the *voters*, which form quorums, and the *learners*, which only receive the
-log. While the voters change, the configuration is *joint*: it also lists the old voters as `outgoing`, and every
-decision needs a majority of both sets.
+The member list (`machine.members`) is part of the replicated state, and records what an operator has requested. Raft's
+configuration is what is in force. While the voters change, the configuration is joint: it also lists the old voters as
+`outgoing`, and every decision needs a majority of both sets.
 
 The leader takes one step at a time, each after the previous step has been applied. Everything that it needs is in the
 log, so a new leader continues where the previous one stopped:

@@ -1,7 +1,7 @@
 """
 The thread that saves a member's eventual maps, so that a slow disk delays neither the node thread nor writers.
 
-*Eventual maps* are replicated by gossip instead of through the Raft log, so they need storage of their own. The
+Eventual maps are replicated by gossip instead of through the Raft log, so they need storage of their own. The
 member's driver passes each batch of changes (`SaveStates`) to `SavingThread`, which writes it to a `MapsStore`. A batch
 has three parts:
 

@@ -3,8 +3,7 @@ Detects corruption in a member's event files in the background, and repairs it w
 
 The events of streams are kept in files that may go unread for a long time, so damage could otherwise remain unnoticed
 until no intact copy is left. The log and the snapshot need no such checks, because they are read at every start and are
-soon replaced. An event is identified by its *position*, a sequence number that starts at 1. A `file` is identified by
-the position of its first event.
+soon replaced. An event is identified by its position, and a `file` by the position of its first event.
 
 The member's main loop calls `Scrubber.tick`, which does two jobs in small steps, so as not to hold up that loop:
 

@@ -1,8 +1,7 @@
 """
 How the leader decides when sessions expire. This module performs no I/O.
 
-A *session* owns a client's locks, and lasts until no keep-alive has arrived for its TTL. The deadlines are kept only in
-the leader's memory, so a new leader restarts them.
+The sessions' deadlines are kept only in the leader's memory, so a new leader restarts them.
 
 To prevent frequent elections from keeping a dead session alive, the leader appends a *checkpoint* with the remaining
 time of any session that has been silent for half its TTL. If a keep-alive arrives after all, another entry *clears* the

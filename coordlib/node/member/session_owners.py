@@ -1,7 +1,7 @@
 """
 Expires the sessions of processes that have exited on a member's host, so that their locks are released before the TTL.
 
-A client's *session* owns its locks, and normally expires only when no keep-alive has arrived for its TTL. To shorten
+A client's session owns its locks, and normally expires only when no keep-alive has arrived for its TTL. To shorten
 that wait, each client reports to every member which process owns its session (`ClientInfo`). A member that finds that
 process on its own host watches it. When the operating system reports that the process has exited, the member asks the
 leader to expire its sessions. This module performs no I/O.

@@ -1,16 +1,14 @@
 """
 Handshakes and admission for the connections that other nodes open to a member. This module performs no I/O.
 
-`Links` passes a frame to `Acceptor.handshake` if it belongs to no established connection. A *frame* is what the
-transport carries: a step of a handshake, or an encrypted *batch* of messages. A *route* is the transport's address for
-an accepted connection, and the *kernel* is the member's logic, for which the messages are meant.
+`Links` passes a frame to `Acceptor.handshake` if it belongs to no established connection.
 
 Each established connection has a *handler*, which receives its batches. The first handler is `Acceptor._admit`. That
 method decides whether the peer is a member or a client, and installs the kernel's handler for that role, so later
 batches reach the kernel without further checks. Any event that could change the decision *resets* the handler to
 `_admit`, so that the next batch is checked again.
 
-A client may authenticate with a restricted *client key* instead of the cluster's secret. Its connection then has
+A client may authenticate with a restricted client key instead of the cluster's secret. Its connection then has
 *claims*, which are the key's name, role and expiry time, and every batch passes through `permissions.screen` first.
 """
 
@@ -76,8 +74,8 @@ class Acceptor:
         self._wall_clock = wall_clock
         self._next_expiry_ms = NEVER  # no key of an admitted client expires before this date
         self._quarantine = Quarantine()  # the routes that keep failing authentication, and are ignored for a while
-        # By member: (incarnation, HELLO number) of its newest process. An incarnation is the random id of one run of a
-        # process. HELLO is the first frame of a handshake, and the responder numbers them in the order of arrival.
+        # By member: (incarnation, HELLO number) of its newest process. HELLO is the first frame of a handshake, and the
+        # responder numbers them in the order of arrival.
         self._incarnations: dict[str, tuple[int, int]] = {}
 
     # -- handshakes ----------------------------------------------------------------------------------------

@@ -1,8 +1,8 @@
 """
 The client's side of calls between applications. See `calls` for the protocol. This module performs no I/O.
 
-An application is addressed by the id of its session. Clients never connect to each other, so a call takes a *route*,
-which is the member that relays it. If that member cannot reach the target, the client tries the next one.
+An application is addressed by the id of its session. Clients never connect to each other, so a call takes a route
+through a member, which relays it. If that member cannot reach the target, the client tries the next one.
 """
 
 from __future__ import annotations
@@ -137,10 +137,10 @@ class Calls:
         """
         Ask the leader to hold `call`, unless this application is the callee or has too many unanswered calls.
 
-        A transaction (`gtid`) may have a *branch* (`bqual`) in another application. To commit, the client first records
-        the *decision* in the cluster's log, and then calls that application to commit the branch. To save a round trip,
-        it sends this call to the leader early, together with the decision. The leader forwards the call once it has
-        applied the decision, or answers "unreachable" if that takes too long.
+        To commit a transaction that has a branch in another application, the client first records the decision in the
+        cluster's log, and then calls that application to commit the branch. To save a round trip, it sends this call to
+        the leader early, together with the decision. The leader forwards the call once it has applied the decision, or
+        answers "unreachable" if that takes too long.
 
         Nothing depends on an early call, because the client then sends an ordinary one. Members before version 0.3
         answer "unreachable" at once, so a client need not know whether a member supports early calls.

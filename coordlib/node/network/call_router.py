@@ -1,14 +1,13 @@
 """
 The member's side of calls between applications. See `calls` for the protocol. This module performs no I/O.
 
-A member forwards each call to the next hop, its *route*, and relays the answer to the previous hop, its *asker*. Each
-hop is a `Source`: a str names another member, and bytes identify the connection of an application's client. The
-`target` of a call is the id of the called application's session with the cluster.
+A member forwards each call to the next hop, its route, and relays the answer to the previous hop, its *asker*. Each hop
+is a `Source`: a str names another member, and bytes identify the connection of an application's client. The `target` of
+a call is the id of the called application's session with the cluster.
 
 A `RoutedCall` whose target is `NO_SESSION` is one of two special messages, each of which has a section below:
 
-* From a client, it wraps an *early call*, which asks another application to commit its part of a transaction. To save a
-  round trip, it is sent before the decision to commit is in the log, so the member *holds* it until then.
+* From a client, it wraps an early call, which the member *holds* until the decision to commit is in the log.
 * From a member, it is a *stop notice*: that member is *draining*, or finishing its calls before it stops.
 """
 
@@ -316,7 +315,7 @@ class CallRouter:
         Stop forwarding new calls, and wait until `deadline_ms` at the latest for those that are in progress.
 
         New calls are reported as undelivered, so that they take another route. That alone would lose the messages that
-        are in transit when the connections close, so this member also sends a *stop notice* to each possible caller.
+        are in transit when the connections close, so this member also sends a stop notice to each possible caller.
         The receiver stops using this member for calls, and answers "unreachable". Connections preserve order, so that
         answer proves that the receiver has all earlier replies, and that none of its calls is in transit.
 

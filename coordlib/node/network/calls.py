@@ -5,9 +5,9 @@ Applications are clients, which connect only to members and never to each other,
 `call_client` sends and receives an application's calls, and `call_router` relays them on a member. None of these
 modules performs I/O.
 
-An application is addressed by the id of its *session* with the cluster. A *route* is the next hop for a call: a
-member's name as a str, or a client's connection as bytes. If an application accepts calls, its client sends a `Serving`
-message to every connected member, which gives those members a route to the session::
+An application is addressed by the id of its session with the cluster. A call's route is a member's name as a str, or a
+client's connection as bytes. If an application accepts calls, its client sends a `Serving` message to every connected
+member, which gives those members a route to the session::
 
     caller ───▶ member ───▶ callee                the member is connected to both
     caller ───▶ member ───▶ member ───▶ callee    no member reaches both
@@ -49,8 +49,8 @@ NO_SESSION: Final = 0
 """
 The session id that no application has. A call to it is one of two special messages:
 
-* From a member, it is a *stop notice*, which says that the member is about to stop. See `CallRouter.begin_drain`.
-* From a client, it wraps an *early call*, which waits for a transaction to commit. See `Calls.send_early`.
+* From a member, it is a stop notice, which says that the member is about to stop. See `CallRouter.begin_drain`.
+* From a client, it wraps an early call, which waits for a transaction to commit. See `Calls.send_early`.
 """
 
 _STALE_MAX: Final = 64  # how far the heap of deadlines may exceed twice the number of open calls before it is pruned

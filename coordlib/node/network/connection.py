@@ -1,9 +1,7 @@
 """
 An authenticated connection, and the interfaces through which its messages reach a kernel.
 
-`links` and `acceptor` share these classes. The *kernel* is the logic of a member or a client, and the *transport* owns
-the sockets. A *frame* is what the transport carries, usually an encrypted batch of messages. A *route* is the byte
-string by which the transport identifies a connection that this node has accepted.
+`links` and `acceptor` share these classes.
 """
 
 from __future__ import annotations
@@ -58,7 +56,7 @@ class PeerListener(Protocol):
     """
     The interface through which `Links` reports connections and messages to a kernel.
 
-    A *peer* here is a member, and `name` is its name. An `incarnation` is an id that changes whenever it restarts.
+    A peer here is a member, and `name` is its name. Its `incarnation` changes whenever it restarts.
     """
 
     timers: TimerScheduler

@@ -1,16 +1,16 @@
 """
 The connections between this node and its peers. This module performs no I/O.
 
-The *transport* below owns the sockets and moves *frames*, which are handshake steps or encrypted batches of messages.
-The *kernel* above is the logic of a member or a client, and handles messages. `Links.receive` and `Links.send` are the
-whole path between them: they find the `PeerConnection`, decrypt (*open*) or encrypt (*seal*), and decode or encode.
+The transport below owns the sockets and moves frames, and the kernel above handles messages. `Links.receive` and
+`Links.send` are the whole path between them: they find the `PeerConnection`, decrypt (open) or encrypt (seal), and
+decode or encode.
 
 There are two kinds of connection:
 
 * An outgoing connection is one that this node has opened. The transport identifies it by a positive id, and reconnects
   it automatically. Its state is kept in a `_Dialer`. Most of this module opens such connections and keeps them alive.
-* An incoming connection is one that this node, a member, has accepted. The transport reports it with the id
-  `_INCOMING` and a *route*, which is a byte string that identifies it. `acceptor` handles its handshake.
+* An incoming connection is one that this node, a member, has accepted. The transport reports it with the id `_INCOMING`
+  and a route. `acceptor` handles its handshake.
 
 A member opens two connections to every other member, one in each *lane*: control, and bulk data (snapshots). A client
 opens one to every known member. Malformed input cannot stop the node; it is dropped, counted, and logged once.

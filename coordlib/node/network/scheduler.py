@@ -14,11 +14,11 @@ Work is admitted while three budgets last:
   then those replies are *unconfirmed*, and count against the budget.
 * Room in the log. Commands wait while too many earlier ones have not been applied.
 
-Timers and messages between members never wait here. A keep-alive, which renews a client's session, waits only for its
-*frame*, the batch of messages in which it arrived, to be decoded.
+Timers and messages between members never wait here. A keep-alive waits only for the frame in which it arrived to be
+decoded.
 
-A client is identified by an `Asker`. That is its *route*, the bytes that name its connection to this member, or a pair
-of a member's name and a route if that member has forwarded the request.
+A client is identified by an `Asker`. That is its route, or a pair of a member's name and a route if that member has
+forwarded the request.
 """
 
 from __future__ import annotations
@@ -340,8 +340,8 @@ class WorkScheduler:
         """
         Return True if a call may be relayed to the client `callee`, and if so, count it like a reply.
 
-        A *call* is a message from one application to another. It occupies the transport's buffers just as a reply does,
-        so it is refused if the callee owes a receipt and half of the memory budget is in use.
+        A call occupies the transport's buffers just as a reply does, so it is refused if the callee owes a receipt and
+        half of the memory budget is in use.
         """
         if callee in self._unconfirmed and 2 * self._unconfirmed_bytes >= self._tuning.unconfirmed_size_bytes_max:
             return False

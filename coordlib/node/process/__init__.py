@@ -1,8 +1,9 @@
 """
 The processes and threads in which members run, and the supervisors that start them.
 
-All cluster objects on a host share one member. Each of them has a *supervisor*, a thread that starts the member if it
-is not running.
+All cluster objects on a host share one member. The supervisor of each of them starts the member if it is not running.
+It also *attaches* to the member's directory with a *version*, which is a fingerprint of the code and settings that it
+expects the member to have.
 
 * `host_supervisor` is that supervisor. Start reading there.
 * `spawning` starts and watches a separate process for the member.

@@ -5,8 +5,7 @@ A host may run many application processes, each with its own cluster objects, bu
 whether the member is running, who needs it, and with which settings it should run. `host_supervisor` uses them to start
 the member, and `server` to decide when it stops.
 
-Each cluster object that needs the member *attaches* to it with a `MemberVersion`, which identifies the code and
-settings that it expects. A *run* is one life of the member, from its start to its exit.
+Each cluster object that needs the member attaches to it with a `MemberVersion`.
 
 The files are kept in the member's `data_dir`, or in a private, temporary *runtime directory* if the log is in etcd::
 

@@ -1,14 +1,14 @@
 """
 The supervisor of a member that is shared by all processes on a host.
 
-Each started cluster object has a *supervisor*, whose job is to keep this host's member running. The base class in
-`node.client.supervisor` has a thread that calls `_check_member` periodically, and `_release_member` at the end.
+The base class in `node.client.supervisor` has a thread that calls `_check_member` periodically, and `_release_member`
+at the end.
 
 The supervisors on a host coordinate through the files in the member's directory (see `MemberDirectory`):
 
-* Each one *attaches* there with its *version*, a fingerprint of its cluster object's code and settings. If the attached
-  versions differ, `choose_version` chooses the one that the member should run with.
-* A running member holds the *directory lock*, so a free lock means that no member is running.
+* Each one attaches there with its version. If the attached versions differ, `choose_version` chooses the one that the
+  member should run with.
+* A running member holds the directory lock, so a free lock means that no member is running.
 * The `Run` record says how the last member ended, and when the next one may start.
 
 The first supervisor to find the lock free logs why the previous member stopped. A supervisor with the wanted version

@@ -1,8 +1,8 @@
 """
 The in-memory member behind `local()`, which runs on a thread of the application.
 
-A *supervisor* starts a cluster object's member and watches it. The base class in `node.client.supervisor` has a thread
-that calls `_check_member` periodically, and `_release_member` when the cluster object closes.
+The base class in `node.client.supervisor` has a thread that calls `_check_member` periodically, and `_release_member`
+when the cluster object closes.
 """
 
 from __future__ import annotations

@@ -213,8 +213,7 @@ def _write_cluster(
     # Each further write is conditional on our keyring, so it fails if a later attempt has stored its own.
     guard = Compare(CLUSTER, keyring.value)
 
-    # Write the eventually consistent maps, and then the snapshot. Each is an `Archive`, which is a value that is spread
-    # over many keys, and has a few *notes* that describe it.
+    # Write the eventually consistent maps, and then the snapshot. Each is an `Archive` with a few notes.
     horizon_ms = 0  # the time before which deletions from eventual maps may have been forgotten
     maps_notes = [horizon_ms]
     snapshot_notes = SnapshotNotes(

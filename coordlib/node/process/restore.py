@@ -9,9 +9,9 @@ that it issued may still be in use somewhere: fencing tokens, ids, revisions of 
 faster than any cluster can consume them. This works even if the same backup is restored twice. See
 docs/internals/adr/0010-restore.md.
 
-A backup is a sequence of CBOR arrays called *pieces*, each of which starts with its kind (see `Piece`). A cluster may
-be divided into *shards*, each with its own Raft group, state machine and directory. A directory's *identity file* names
-its member and its cluster, and lists the *founders*, which are the members that formed the cluster.
+A backup is a sequence of CBOR arrays called *pieces*, each of which starts with its kind (see `Piece`). Each shard has
+its own Raft group, state machine and directory. A directory's identity file names its member and its cluster, and lists
+the founders.
 
 Invariant: the new cluster never issues a token, id, revision or position that the original could have issued, and never
 presumes the outcome of a transaction that the original could have decided.
@@ -78,7 +78,7 @@ SLACK_MS: Final = 60_000
 """
 A safety margin for clock skew, and for the rounding of id windows.
 
-An *id window* is a period for which a process may mint ids. It is rounded up to whole time units of up to 10 seconds.
+An id window is rounded up to whole time units of up to 10 seconds.
 """
 
 UNFINISHED: Final = "(unfinished restore: empty this directory, and restore again)"
@@ -371,7 +371,7 @@ def skip_ahead(machine: Machine, now_ms: int, not_before_ms: int = 0) -> None:
 def _expire_sessions_and_set_date(machine: Machine, index: int, date_ms: int) -> None:
     """Apply a log entry at `index` that expires all sessions, and set the machine's wall-clock time to `date_ms`."""
     expire = Sessions.expire.encode([live.session for live in machine.sessions.live()])
-    # Every entry carries the *elapsed time*, a clock that must never jump. It continues from the last write, if any.
+    # Every entry carries the elapsed time, which must never jump. It continues from the last write, if any.
     elapsed_ms = machine.elapsed_ms or date_ms
     machine.apply(index, commands.pack_entry(elapsed_ms, session=0, sequence=0, acknowledged=0, command=expire))
     # The machine stores the date as an offset from the elapsed time.

@@ -2,9 +2,8 @@
 Runs a host's member, and stops it when it is no longer needed.
 
 The same `Server` class is used in a separate process (`main`), on a thread of an application, and in the foreground
-(`coordlib serve`). It learns who needs the member from the member's *directory* (see `MemberDirectory`). Each cluster
-object *attaches* there with a *version*, which is a fingerprint of the code and settings that it expects the member to
-have. The member stops in these cases:
+(`coordlib serve`). It learns who needs the member from the member's directory (see `MemberDirectory`). Each cluster
+object attaches there with its version. The member stops in these cases:
 
 * It has failed, or its directory has been removed.
 * Cluster objects with a preferred version, usually a newer one, have attached. They then start their own member.

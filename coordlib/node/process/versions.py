@@ -1,9 +1,8 @@
 """
 Decides with which code and settings the member of a host runs.
 
-Each cluster object that needs the member asks for a *version*: a fingerprint of the code and settings that it expects
-the member to have. Several versions can be in use on a host at once, for example during a deployment. The member runs
-with the one that `choose_version` chooses.
+Several versions can be in use on a host at once, for example during a deployment. The member runs with the one that
+`choose_version` chooses.
 """
 
 from __future__ import annotations

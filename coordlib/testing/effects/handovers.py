@@ -1,9 +1,9 @@
 """
 Following a checked request into the threads and tasks to which it hands work.
 
-A *checked request* is one whose side effects `report_effects` logs. Its code is recognised by a context variable, the
-*mark* (see `marks`), which another thread does not normally inherit. So we patch the functions that start threads and
-submit jobs, and make them carry the mark over. A task inherits the mark without our help.
+The code of a checked request is recognised by its mark (see `marks`), a context variable that another thread does not
+normally inherit. So we patch the functions that start threads and submit jobs, and make them carry the mark over. A
+task inherits the mark without our help.
 
 For jobs, threads and tasks alike, we also save the stack that the work came from, which is its *origin*. Otherwise, a
 report about a job like `to_thread(os.remove, path)` could not name any line of the application.

@@ -1,9 +1,8 @@
 """
 Deciding which side effects and unlocked writes to log, and wording the reports.
 
-`sources` calls `Reporter.report` for each *side effect*, which is something that aborting the request's transaction
-cannot undo. `unlocked` calls the other two methods for each *unlocked write*, which is an SQL statement that depends on
-rows that were read without a lock.
+`sources` calls `Reporter.report` for each side effect. `unlocked` calls the other two methods for each *unlocked
+write*, which is an SQL statement that depends on rows that were read without a lock.
 
 A report names a *place*, which is the innermost frame of the application's own code. Nothing is reported for a place
 that the application has *accepted*, by listing it in `report_effects(accepted=...)`. To avoid repeating itself, the

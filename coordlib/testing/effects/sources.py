@@ -1,8 +1,8 @@
 """
 Noticing side effects, through audit events (PEP 578) in the standard library and through patches in other libraries.
 
-A *side effect* is something that aborting a transaction cannot undo, such as writing a file. `report_effects` calls
-`watch_effects` once. From then on, each effect of a request that runs in its caller's transaction goes to `reports`.
+`report_effects` calls `watch_effects` once. From then on, each effect of a request that runs in its caller's
+transaction goes to `reports`.
 
 A *source* is a function that takes the arguments of an audit event or of a patched call, and yields the side effects
 that the call is about to have. The sections on files and the network consist of sources, whose parameters therefore

@@ -3,7 +3,7 @@ Reading a request's stack across threads and tasks, and finding the application'
 
 A report of `report_effects` names the application's line that caused an effect, but the effect may happen in a thread
 or a task whose own stack does not contain that line. So when a request hands work to a thread or a task, the module
-`handovers` saves the request's stack as the *origin* of that work. Where the thread's or task's own frames end,
+`handovers` saves the request's stack as the origin of that work. Where the thread's or task's own frames end,
 `current_stack` continues with the origin.
 """
 

@@ -1,6 +1,8 @@
 """
 Deterministic simulation of whole clusters, running the production code on a simulated network, disk and clock.
 
+The *world* is the simulation as a whole (`World`, or its base class `Network`), and a *host* is a simulated machine.
+
 * `application` has `Simulation`, which is what an application's tests use. `threads`, `loop` and `stdlib` make the
   application's threads, asyncio tasks and calls of the standard library run in simulated time. `driver` connects
   its cluster object to a simulated process, and `real_clusters` keeps it from using any other.

@@ -1,8 +1,8 @@
 """
 The client processes of a simulated cluster, and the API operations that run in them.
 
-Applications run only in clients. A member's *host*, its simulated machine, may have one client (`application_on`).
-Every other client has a host of its own. See `processes` for how a process runs in simulated time.
+Applications run only in clients. A member's host may have one client (`application_on`). Every other client has a host
+of its own. See `processes` for how a process runs in simulated time.
 """
 
 from __future__ import annotations
@@ -183,9 +183,9 @@ class RunningOperation:
     """
     An API operation that is running in a simulated process. Either `result` or `error` is set when it finishes.
 
-    An operation is a generator that yields *steps* and receives their results. A step is a `Request` to the cluster, a
-    `Pause`, a `Do` that calls the application's own I/O, a `Together` with several steps that run in parallel, or a
-    `Join`, which sends nothing and waits for another operation's request.
+    A step of an operation is a `Request` to the cluster, a `Pause`, a `Do` that calls the application's own I/O, a
+    `Together` with several steps that run in parallel, or a `Join`, which sends nothing and waits for another
+    operation's request.
 
     This class replaces `coordlib.operations.request.run`. Instead of blocking a thread, it resumes the generator
     whenever a step completes. The constructor starts the operation, and `done` is called when it finishes.

@@ -1,8 +1,7 @@
 """
 The adapter between an application's cluster object and its simulated process.
 
-It takes the place of the production driver, which would run the process's *kernel* (the logic of a client, without any
-I/O) on a real thread with real sockets.
+It takes the place of the production driver, which would run the process's kernel on a real thread with real sockets.
 """
 
 from __future__ import annotations

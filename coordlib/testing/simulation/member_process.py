@@ -4,8 +4,8 @@ The member processes of a simulated cluster.
 `MemberProcess` is followed by what it needs from its simulated machine: storage whose writes take simulated time, and a
 way to notice that the machine's application has exited. See `processes` for how a process runs in simulated time.
 
-The *world* is the simulation, whose base class is `Network`. A slow step does not sleep, but adds its duration to the
-process's `lag_ms`. The *observer*, which only coordlib's own tests set, is notified of each step and checks invariants.
+A slow step does not sleep, but adds its duration to the process's `lag_ms`. The *observer*, which only coordlib's own
+tests set, is notified of each step and checks invariants.
 """
 
 from __future__ import annotations

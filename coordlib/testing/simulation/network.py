@@ -2,12 +2,11 @@
 The simulation's clock and the state of its network, on which `World` runs the processes of a cluster.
 
 `Network` has the virtual time and the queue of scheduled events, and knows which traffic is blocked. `wires` defines
-its connections, and `transport` sends frames over them. A `Wire` is one connection, from the *dialer* that opened it to
-a *listener*. The dialer refers to it by a `Link`, which gets a new wire whenever the old one breaks.
+its connections, and `transport` sends frames over them.
 
-A *host* is a simulated machine. It runs either a single client, or a member and possibly one application, and has the
-name of that client or member. Traffic between hosts can be blocked in two ways. A *cut* makes their connections time
-out, whereas a *hold* only delays the frames until it is released.
+A host runs either a single client, or a member and possibly one application, and has the name of that client or member.
+Traffic between hosts can be blocked in two ways. A *cut* makes their connections time out, whereas a *hold* only delays
+the frames until it is released.
 """
 
 from __future__ import annotations
@@ -63,7 +62,7 @@ class Network:
     The environment of the simulated processes: virtual time, random numbers, connections and settings.
 
     Time advances in whole milliseconds. At each instant, all due events run first, and then each process that they woke
-    takes one *turn*, which is one iteration of its main loop.
+    takes one turn.
 
     Args:
         timings, tunings: Alternatives to a single `timing` or `tuning`, for a cluster whose processes differ.

@@ -1,12 +1,11 @@
 """
 The transport that takes the place of a simulated process's sockets.
 
-A `Wire` is one connection, from the *dialer* that opened it to the *listener* that accepted it. The dialer refers to it
-by a `Link`, which gets a new wire whenever the old one breaks. The listener refers to it by an id, its *route*.
+A `Wire` is one connection (see `wires`). The dialer refers to it by a `Link`, and the listener by its route.
 
-A wire carries *frames*, the byte strings that contain the process's messages, and delivers them in order. When a
-wire breaks, its frames are either lost or arrive late, as if a busy receiver had read an old socket after a new one.
-Duplication, replay and corruption occur below the encryption layer, which must detect them.
+A wire carries frames, and delivers them in order. When a wire breaks, its frames are either lost or arrive late, as if
+a busy receiver had read an old socket after a new one. Duplication, replay and corruption occur below the encryption
+layer, which must detect them.
 """
 
 from __future__ import annotations

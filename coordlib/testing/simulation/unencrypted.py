@@ -9,7 +9,7 @@ plaintext stays readable, and the authentication tag is a checksum of the messag
 sender, receiver, direction and message number). This detects corruption, replays, and frames from other sessions or
 clusters. It does not protect against forgery, which is not simulated.
 
-Each end of a connection has a *sealer* for outgoing frames and an *opener* for incoming ones. The classes here replace
+Each end of a connection has a sealer for outgoing frames and an opener for incoming ones. The classes here replace
 the cipher of both, as soon as the handshake has created them.
 """
 

@@ -89,8 +89,7 @@ class NetworkHost(Protocol):
     """
     The interface through which the simulated network uses a process.
 
-    A process runs in *turns*, each of which is one iteration of its main loop. `wake` asks for a turn, and the network
-    then calls `take_turn`.
+    `wake` asks for a turn, and the network then calls `take_turn`.
 
     Attributes:
         host: The name of the machine on which the process runs.

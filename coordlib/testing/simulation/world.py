@@ -3,7 +3,7 @@ The simulated world, which runs whole clusters in one thread on a virtual networ
 
 A test creates a `World`, starts members and clients in it, and lets simulated time pass with `run`. The base class,
 `Network`, provides the time, the connections and the disks. This module adds starting and finding the processes. Each
-member has a simulated machine of its own, its *host*, on which one client may also run as the host's *application*.
+member has a host of its own, on which one client may also run as the host's application.
 
 Everything above the sockets is production code: the logic of members and clients, the message codec, storage, API
 operations, and the order of I/O in a node's main loop (`BaseDriver._turn`, `MemberDriver._carry_out`). A single seed

@@ -4,7 +4,7 @@ The kinds of fault that a simulation can inject, and the random selection of the
 `FAULT_KINDS` describes every kind. The other `..._KINDS` constants group them for particular uses. `draw_faults`
 returns a run's schedule of faults, which `injector` then applies.
 
-A *host* is a simulated machine. It runs a member, an *application* (a client process), or one of each.
+A host runs a member, an application (a client process), or one of each.
 """
 
 from __future__ import annotations

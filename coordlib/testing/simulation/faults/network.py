@@ -2,7 +2,7 @@
 Faults of the simulated network: partitions, delayed messages and reset connections.
 
 Traffic is blocked by *pair*. A pair is (sender, receiver), so it covers one direction. A member's name in a pair stands
-for its whole machine (its *host*), including the application that runs there. There are two ways to block a pair:
+for its whole host, including the application that runs there. There are two ways to block a pair:
 
 * A *cut* blocks traffic, and the connections time out after `KEEPALIVE_MS`, losing messages. `uncut_all` ends it.
 * A *hold* only delays messages, and the connections stay open. `release_all` ends it, and the delayed messages then

@@ -1,8 +1,8 @@
 """
 Faults that make simulated members and clients crash, leave, pause or slow down.
 
-A *crash* is a power failure of the member's machine (its *host*): unsynced data may be lost, and the application on
-that host stops too. A *kill* stops only the one process, as `kill -9` does. To *leave* is to shut down cleanly.
+A *crash* is a power failure of the member's host: unsynced data may be lost, and the application on that host stops
+too. A *kill* stops only the one process, as `kill -9` does. To *leave* is to shut down cleanly.
 
 No fault restarts a process itself. It sets `Restarter.downtime_ms` before it stops the process, and the restarter then
 starts the process again after that time. `kinds.FAULT_KINDS` describes each kind of fault.

@@ -2,8 +2,8 @@
 The simulated operator, who restarts the processes that faults have stopped, and repairs their disks.
 
 The world reports every stopped process to `Restarter.ended`, which schedules the restart. A member restarts under the
-same name, and so does the *application*, the client that runs on a member's machine (its *host*). A client with a host
-of its own is replaced by one with a new name. `Restarter.heal` undoes all faults at once.
+same name, and so does the application on its host. A client with a host of its own is replaced by one with a new name.
+`Restarter.heal` undoes all faults at once.
 
 An error that stops a member fails the run, unless it was declared in advance with `World.expect`. Before each start,
 the restarter therefore declares the errors that the state of the disk justifies.
