@@ -15,7 +15,9 @@ activities, except for those that are overdue and those that cannot finish while
 
 A thread pool does not pass on context variables, so its jobs cannot be told from unrelated work. While work from before
 `close()` is running, closing therefore *admits* whatever may be helping it, from any thread. Admitted work is waited
-for, but nothing that began after `close()` extends the period of admission.
+for, but does not extend the period of admission. The exception is a lock that was admitted for a handler, because its
+block may use a pool too. Such a block admits no further locks, so the period still ends. At exit, nothing is admitted,
+because Python has already stopped its pools.
 
 Invariant: an activity is either refused or seen by `close()`. `Activities.try_add` adds the activity to the record and
 then checks again that it is accepted, while `close()` ends the period of admission and then reads the record. Neither
@@ -121,10 +123,12 @@ class Activity:
         loop: The event loop that runs a coroutine for which the owner is waiting, if any. The work cannot finish while
             that loop is blocked.
         origin: Set by the record if the activity begins during closing.
+        is_admitted_for_handler: True for a lock that was admitted only because a handler was running.
     """
 
     loop: asyncio.AbstractEventLoop | None = None
     origin = _Origin.EARLIER
+    is_admitted_for_handler = False
     _owner: ref[Owner] | None = None  # weak, so that an abandoned task can still be destroyed
 
     def __init__(
@@ -180,6 +184,11 @@ class Activity:
     @property
     def is_recorded(self) -> bool:
         return self in self._record
+
+    @property
+    def admits_helpers(self) -> bool:
+        """True if, during closing, this activity keeps the period of admission open while it runs."""
+        return self.origin is _Origin.EARLIER or self.is_admitted_for_handler
 
     def is_entered_in(self, context: Context) -> bool:
         return ref(self) in context.get(_entered, ())
@@ -324,15 +333,22 @@ class Activities:
         if not activity.may_help:
             return False
         activity.origin = _Origin.ADMITTED
-        return bool(outer) or self._is_admitting_for(activity.may_help)
+        if outer:
+            return True
+        # Set this first, so that `close()` cannot end the period of admission between the check and the assignment.
+        activity.is_admitted_for_handler = ActivityKind.APPLICATION not in activity.may_help
+        if self._is_admitting_for(activity.may_help):
+            return True
+        activity.is_admitted_for_handler = False
+        return False
 
     def _is_admitting_for(self, kinds: Collection[ActivityKind]) -> bool:
-        """Return True if `close()` is still waiting for earlier work of one of these kinds."""
+        """Return True if `close()` is still waiting for work of one of these kinds that admits helpers."""
         if self._phase is not _Phase.ADMITTING:
             return False
         candidates = self._all.copy().keys() - self._waiting_in_close.copy()
-        earlier = [activity for activity in candidates if activity.origin is _Origin.EARLIER and activity.kind in kinds]
-        return any(activity.is_running and not self._has_given_up_on(activity) for activity in earlier)
+        helped = [activity for activity in candidates if activity.admits_helpers and activity.kind in kinds]
+        return any(activity.is_running and not self._has_given_up_on(activity) for activity in helped)
 
     def discard(self, activity: Activity) -> None:
         self._all.pop(activity, None)
@@ -408,10 +424,10 @@ class Activities:
         """
 
         def is_wanted(activity: Activity) -> bool:
-            return not is_exiting or activity.is_awaited_at_exit or activity.origin is _Origin.ADMITTED
+            return not is_exiting or activity.is_awaited_at_exit
 
         try:
-            self.begin_closing()
+            self._advance(_Phase.FINISHING if is_exiting else _Phase.ADMITTING)
             self._waiting_in_close.update(self.enclosing())
             self._wait(is_wanted, timeout_seconds, ends_admission=True)
             self._warn_of_lost_hooks()
@@ -447,8 +463,8 @@ class Activities:
         has_logged = False
         while self._phase is not _Phase.DRAINED:  # a concurrent `close()` may stop waiting, which ends this wait too
             unfinished = list(filter(is_wanted, self._able_to_finish()))
-            has_earlier_work = any(activity.origin is _Origin.EARLIER for activity in unfinished)
-            if ends_admission and self._phase is _Phase.ADMITTING and not has_earlier_work:
+            may_need_help = any(activity.admits_helpers for activity in unfinished)
+            if ends_admission and self._phase is _Phase.ADMITTING and not may_need_help:
                 self._phase = _Phase.FINISHING
                 continue  # more work may have been admitted since the record was read
             if not unfinished:

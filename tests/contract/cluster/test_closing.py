@@ -258,6 +258,22 @@ def test_any_thread_can_take_a_lock_while_a_handler_is_finishing() -> None:
         assert grant.state == "held"
 
 
+def test_a_lock_block_that_begins_while_a_handler_is_finishing_keeps_its_pool() -> None:
+    with coordlib.local() as cluster, ThreadPoolExecutor(1) as pool, ThreadPoolExecutor(1) as other:
+        admitted = ExitStack()
+        with ExitStack() as block:
+            with running_handler(cluster):
+                cluster.close(timeout=None, wait=False)
+                block.enter_context(cluster.lock("billing"))
+            pool.submit(write_in_transaction, cluster).result()
+            other.submit(admitted.enter_context, cluster.transaction(timeout=60)).result()
+            other.submit(admitted.enter_context, cluster.lock("nested")).result()
+        # The locks of admitted transactions do not extend the period in turn, or it might never end.
+        with pytest.raises(ClusterClosed, match="no new work"):
+            pool.submit(write_in_transaction, cluster).result()
+        other.submit(admitted.close).result()
+
+
 @pytest.mark.parametrize(
     "start",
     [
@@ -647,35 +663,37 @@ def test_an_exiting_process_waits_for_handlers_but_not_for_its_own_daemon_thread
     assert result.stdout == "handled\n" and "a transaction" not in result.stderr
 
 
-ADMITTING_AT_EXIT = """
-import logging
+STANDBY_AT_EXIT = """
 import threading
 import coordlib
 
 cluster = coordlib.local()
-has_begun, is_admitted, is_awaited = threading.Event(), threading.Event(), threading.Event()
-logging.getLogger("coordlib").addFilter(lambda record: "before stopping" in record.getMessage() and is_awaited.set())
+has_begun = threading.Event()
+has_tried = threading.Event()
 
-def work():
+def stand_by():
     while not cluster._node.activities.is_closing:
         cluster.map("flags").get("a")
-    with cluster.lock("a") as grant:
-        is_admitted.set()
-        is_awaited.wait()
-        print(grant.state == "held")
+    try:
+        with cluster.lock("poller"):
+            print("polling")
+    except coordlib.ClusterClosed:
+        print("refused")
+    has_tried.set()
 
 def handle(event):
     has_begun.set()
-    is_admitted.wait()
+    has_tried.wait()
 
 cluster.consumer_group("receipts", {"Paid": handle}).start()
 cluster.stream("order-1").append(("Paid", {}))
 has_begun.wait()
-threading.Thread(target=work, daemon=True).start()
+threading.Thread(target=stand_by, daemon=True).start()
 """
 
 
 @pytest.mark.slow
-def test_an_exiting_process_waits_for_the_work_that_it_has_admitted() -> None:
-    result = subprocess.run([sys.executable, "-c", ADMITTING_AT_EXIT], capture_output=True, text=True, check=True)
-    assert result.stdout == "True\n"
+def test_a_daemon_thread_gets_no_lock_while_an_exiting_process_waits_for_a_handler() -> None:
+    """Its block may never end, and would then delay the exit by the whole timeout."""
+    result = subprocess.run([sys.executable, "-c", STANDBY_AT_EXIT], capture_output=True, text=True, check=True)
+    assert result.stdout == "refused\n"
