@@ -82,7 +82,7 @@ class CleanSlate:
         # application was imported, so that a test still reveals a clash with them.
         self._imported_names = {node: node.stored_names.uses() for node in existing_nodes()}
         for item in session.items:
-            if isinstance(item, pytest.Function):
+            if isinstance(item, pytest.Function) and item.module is not None:
                 self._test_modules.update([item.module.__name__, item.function.__module__])  # a test may be inherited
         plugins = session.config.pluginmanager.get_plugins()  # these include each conftest.py
         self._test_modules.update(plugin.__name__ for plugin in plugins if isinstance(plugin, ModuleType))

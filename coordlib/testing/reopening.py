@@ -6,6 +6,7 @@ An ASGI lifespan closes the cluster object, so one `with TestClient(app)` would 
 Invariant: every *shared* cluster object is open when a test begins, and no other object is ever reopened. An object is
 shared if it is open when pytest has collected the tests, or is a global variable of a module that is imported later.
 An object that a fixture with a wider scope than "function" has opened is shared until that fixture is torn down.
+The exception is an object that a fixture closes during its set-up, usually to replace it. That one stays closed.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from collections.abc import Generator
 from itertools import chain
 from types import ModuleType
 from typing import Any
+from weakref import WeakSet
 
 import pytest
 
@@ -31,6 +33,7 @@ class Reopener:
         # The nodes of the shared objects, by the pytest session, module or fixture that they belong to.
         self._shared: dict[object, set[ClusterNode]] = {}
         self._seen_modules: set[str] = set()
+        self._left_closed = WeakSet[ClusterNode]()  # closed by a fixture's set-up, and not opened by one since
 
     def pytest_collection_finish(self, session: pytest.Session) -> None:
         self._shared[session] = _open_nodes()
@@ -40,8 +43,11 @@ class Reopener:
     def pytest_fixture_setup(self, fixturedef: pytest.FixtureDef[Any]) -> Generator[None, object, object]:
         before = _open_nodes()
         value = yield
+        after = _open_nodes()
+        self._left_closed.update(before)
+        self._left_closed.difference_update(after)
         if fixturedef.scope != "function":
-            self._shared[fixturedef] = _open_nodes() - before
+            self._shared[fixturedef] = after - before
         return value
 
     def pytest_fixture_post_finalizer(self, fixturedef: pytest.FixtureDef[Any]) -> None:
@@ -53,7 +59,7 @@ class Reopener:
             self._seen_modules.add(name)
             self._shared[name] = _nodes_in(sys.modules.get(name))
         for node in chain.from_iterable(self._shared.values()):
-            if node.activities.is_closing:  # this stays true once it is closed
+            if node.activities.is_closing and node not in self._left_closed:  # `is_closing` stays true afterwards
                 _reopen(node)
 
 

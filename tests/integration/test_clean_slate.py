@@ -176,3 +176,22 @@ def test_only_the_event_classes_of_the_application_clash_across_tests(pytester: 
     pytester.makepyfile(shop=SHOP, orders=FEATURE, users=FEATURE, conftest=FEATURE)
     pytester.makepyfile(test_a=FEATURE + OWN_CLASSES, test_b=FEATURE + OWN_CLASSES, test_c=CLASHES)
     pytester.runpytest_subprocess("--coordlib-local", timeout=100).assert_outcomes(passed=11)
+
+
+CUSTOM_COLLECTOR = """
+    import pytest
+
+    class Cases(pytest.File):
+        def collect(self):
+            yield pytest.Function.from_parent(self, name="case", callobj=lambda: None)
+
+    def pytest_collect_file(parent, file_path):
+        if file_path.suffix == ".yaml":
+            return Cases.from_parent(parent, path=file_path)
+"""
+
+
+def test_a_test_need_not_belong_to_a_module(pytester: pytest.Pytester) -> None:
+    pytester.makeconftest(CUSTOM_COLLECTOR)
+    pytester.makefile(".yaml", cases="")
+    pytester.runpytest_subprocess("--coordlib-local", timeout=100).assert_outcomes(passed=1)

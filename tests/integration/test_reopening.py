@@ -72,6 +72,20 @@ OWNERS = """
             with pytest.raises(coordlib.ClusterClosed):
                 cluster.counter("visits").add()
 """
+REPLACED = """
+    import coordlib, pytest
+
+    default = coordlib.Cluster.from_env()
+
+    @pytest.fixture(scope="session", autouse=True)
+    def without_the_default_application():
+        default.close()
+
+    @pytest.mark.parametrize("turn", range(2))
+    def test_it_stays_closed(turn):
+        with pytest.raises(coordlib.ClusterClosed):
+            default.counter("visits").add()
+"""
 
 
 @pytest.mark.parametrize(("conftest", "fixtures"), [("import shop", ""), ("", "coordlib_clean_slate")])
@@ -84,3 +98,8 @@ def test_the_application_works_after_its_lifespan(pytester: pytest.Pytester, con
 def test_an_object_is_reopened_only_while_its_fixture_lasts(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(OWNERS)
     pytester.runpytest_subprocess("--coordlib-local", timeout=100).assert_outcomes(passed=5)
+
+
+def test_an_object_that_a_fixture_closes_on_purpose_is_not_reopened(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile(REPLACED)
+    pytester.runpytest_subprocess("--coordlib-local", timeout=100).assert_outcomes(passed=2)
