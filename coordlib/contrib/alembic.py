@@ -68,12 +68,11 @@ def _may_migrate(connection: Connection) -> bool:
     if not hasattr(environment, "script"):  # this attribute only exists while `env.py` runs
         return True
     try:
-        is_configured = environment.get_context().connection is connection
+        context = environment.get_context()
     except Exception:  # Alembic has no specific class for this
-        is_configured = False
-    if not is_configured:
-        environment.configure(connection=connection)  # `env.py` is about to replace this with its own options
-    context = environment.get_context()
+        return True  # `env.py` has yet to name its version table
+    if context.connection is not connection:
+        return True
 
     # This is the "work function" that `MigrationContext.run_migrations` describes. It returns the steps to run.
     plan = context.opts.get("fn")
@@ -82,9 +81,7 @@ def _may_migrate(connection: Connection) -> bool:
     if "destination_rev" not in context.opts:
         return False  # a command such as `current` or `check`
     revisions = context.get_current_heads()
-    if not revisions:  # either nothing has been applied, or `env.py` has yet to name its version table
-        return bool(environment.get_head_revisions())
     try:
         return bool(plan(revisions, context))
     except sys.modules["alembic.util"].CommandError:
-        return True  # the version table may be another project's; if it is not, Alembic reports the error itself
+        return True  # Alembic reports the error itself

@@ -302,8 +302,8 @@ def test_alembic_ignores_prepared_branches_unless_it_has_something_to_apply_or_r
     project.environment |= {f"COORDLIB_{name}": value for name, value in settings.items()}
     project.run("alembic", "upgrade", "head")
     with project.prepared(gid_of("orders")) as gid:
-        assert "note" in project.run("alembic", "current").stdout
-        knows_the_table = order == "after" or table == "alembic_version"
+        knows_the_table = order == "after"
+        project.run("alembic", "current", status=0 if knows_the_table else 1)
         project.run("alembic", "upgrade", "head", status=0 if knows_the_table else 1)
         assert gid in project.run("alembic", "downgrade", "base", status=1).stderr
 
