@@ -16,8 +16,7 @@ from coordlib.api.consumers.group_state import ALL_PARTITIONS, WORKER_PREFIX, Cl
 from coordlib.api.consumers.group_worker import GroupWorker
 from coordlib.api.consumers.handlers import Handler, Handlers
 from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner
-from coordlib.api.context.deferral import is_deferring
-from coordlib.api.context.lookup import unsupported_in_transaction
+from coordlib.api.context.deferral import defer, is_deferring
 from coordlib.api.encoding.codec import decode_value
 from coordlib.api.feeds.positions import distance, earliest, index_of, just_before, latest, reaches
 from coordlib.api.recipes.prefixes import KeyPrefix, unique_name
@@ -27,7 +26,7 @@ from coordlib.api.streams.filtering import encode_category
 from coordlib.api.streams.reading import ReadingAll
 from coordlib.config.model import milliseconds
 from coordlib.errors import ConditionFailed, KeyMissing, UsageError
-from coordlib.operations.request import OpGen, Pause
+from coordlib.operations.request import OpGen, Pause, run
 
 __all__ = ["AsyncConsumerGroup", "ConsumerGroup", "ParkedEvent", "delete_group_gen"]
 
@@ -112,11 +111,6 @@ class _GroupBase(Runner):
         return sorted(ParkedEvent(int(item), *decode_value(stored)) for item, stored in items.items())
 
     def _replay_gen(self, position: int) -> OpGen[None]:
-        if is_deferring():
-            raise unsupported_in_transaction(
-                "an event cannot be replayed in a transaction, because a rollback would undo the handler's work "
-                "without parking the event again. Begin the transaction in the handler instead"
-            )
         parked = self._spec.parked
         handlers = self._spec.handlers
         # A write without changes only evaluates its condition, which is that the key does not exist.
@@ -134,7 +128,10 @@ class _GroupBase(Runner):
                 "that has its handler, or discard it"
             )
         yield from handlers.call_gen(events[0])
-        yield from self._discard_gen(position)
+        if is_deferring():  # a rollback would undo the handler's work, so the event must stay parked until the commit
+            defer(f"unparking event {position}", lambda: run(self._node, self._discard_gen(position)))
+        else:
+            yield from self._discard_gen(position)
 
     def _discard_gen(self, position: int) -> OpGen[None]:
         if type(position) is not int:
@@ -185,12 +182,12 @@ class ConsumerGroup(_GroupBase, ThreadRunner):
         Call the handler for the parked event at `position` on the current thread, and unpark the event if it succeeds.
 
         If the handler raises, the exception propagates and the event stays parked. The workers keep running in the
-        meantime, and may process other events from the same stream.
+        meantime, and may process other events from the same stream. In a transaction, the handler takes part in it, and
+        the event is only unparked after the commit.
 
         Raises:
             KeyMissing: No event is parked at this position.
             RevisionCompacted: The event has been dropped from its stream.
-            UsageError: The method was called inside a transaction. The event stays parked.
         """
         self._node.run(self._replay_gen(position), "consumers.replay", self.name)
 

@@ -101,8 +101,7 @@ class _ProjectionBase(Runner):
             probes.remove(probe)
 
     def _position(self) -> int:
-        # Read outside the caller's transaction, in whose snapshot the checkpoint would never advance.
-        with IndependentBlock(), closing(self._spec.open_view()) as view:
+        with closing(self._spec.open_view()) as view:
             return view.read().valid_position
 
     def _lag(self) -> int:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from coordlib.api.base import Node, deadline_of, encode_name, retry_in_outage_gen
-from coordlib.api.context.deferral import check_not_retried
+from coordlib.api.context.deferral import deferring_scope
 from coordlib.api.encoding.codec import encode_value
 from coordlib.api.recipes.prefixes import KeyPrefix, WatchCache, unique_name
 from coordlib.api.routing import shard_for
@@ -40,7 +40,8 @@ class _LatchBase:
         return f"<coordlib.{type(self).__name__} {self.name!r} of {self.count} parts>"
 
     def _random_part(self) -> str:
-        check_not_retried(f"counting down latch {self.name!r} without naming the part", "a retry would count twice")
+        if (scope := deferring_scope()) is not None:
+            scope.forbid_retry(f"that would count down latch {self.name!r} twice. Name the part to allow retries")
         return unique_name()
 
     def _count_down_gen(self, part: str) -> OpGen[None]:
@@ -91,10 +92,8 @@ class Latch(_LatchBase):
 
         Args:
             part: The name of the part, or None for a random name. Each name only counts once, so a call with a name can
-                safely be repeated after a CommitTimeout or a restart.
-
-        Raises:
-            TransactionRefused: `part` is None in a function that `@transactional` may retry. Nothing was counted.
+                safely be repeated after a CommitTimeout or a restart. After a call without a name, `@transactional`
+                raises a conflict instead of retrying, which would count twice.
         """
         if part is None:
             part = self._random_part()

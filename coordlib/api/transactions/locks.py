@@ -66,11 +66,13 @@ class LockHistory:
     Attributes:
         retries_left: The number of further runs that the application allows, or None if it has given no `retries`.
         caused_conflict: Whether the current run has had a conflict over a lock.
+        stalled: The semaphores for which a run has waited in vain for a permit of its own transaction.
     """
 
     def __init__(self) -> None:
         self.retries_left: int | None = 0
         self.caused_conflict = False
+        self.stalled: set[_Keys] = set()
         # Unstarted acquisitions, which serve as templates for `new_acquisitions`. No two of them share a lock name.
         self._needed: list[Acquisition] = []
 
@@ -80,6 +82,8 @@ class LockHistory:
 
     def may_run_again(self, work: Work) -> bool:
         """Return True if the function would be retried if it had a conflict now."""
+        if work.no_retry_reason:
+            return False
         if self.retries_left is None:
             # A rollback does not restore an ORM's objects, so a function that has used an ORM is retried only if the
             # application has given `retries`.
@@ -296,6 +300,7 @@ class TransactionLocks:
     def _request_and_retain_gen(self, acquisition: Acquisition) -> OpGen[Acquisition]:
         """Run `_request_gen`, and return its grant, which is retained until the transaction finishes."""
         spec = acquisition.spec
+        expects_own_permit = self._expects_own_permit(acquisition)
         is_wait_shortened = acquisition.limit_wait(self._deadlock_limit_ms(acquisition))
         began_ms = self._node.clock()
         try:
@@ -308,6 +313,8 @@ class TransactionLocks:
                 f"lock {spec.name!r} was not granted within {acquisition.timeout:g} s", lock=spec.name
             )
             yield from explain_gen(spec, timeout)
+            if expects_own_permit:
+                self._history.stalled.add(spec.keys)
             raise self._error_at_wait_limit(timeout) from None
         self._work.note_wait(f"lock {spec.name!r}", self._node.clock() - began_ms)
         if not self.is_open:
@@ -367,6 +374,8 @@ class TransactionLocks:
 
     def _expects_own_permit(self, acquisition: Acquisition) -> bool:
         """Return True if another task of this transaction has a permit that it can be expected to pass on."""
+        if acquisition.spec.keys in self._history.stalled:
+            return False  # the task that has the permit may be waiting for the caller
         holds = [hold for permit in self._grants_of(acquisition.spec) for hold in permit.holds]
         if any(hold.owner is acquisition.owner for hold in holds):
             return False  # tasks that need several permits each may be waiting for one another

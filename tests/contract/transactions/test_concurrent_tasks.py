@@ -7,11 +7,13 @@ import contextvars
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
+from functools import partial
 
 import pytest
 
 import coordlib
-from tests.support.programs import until
+from tests.support.locks import run_simulated
+from tests.support.programs import Background, until
 
 
 class Tally(coordlib.Aggregate):
@@ -152,6 +154,34 @@ async def test_waiting_for_another_tasks_permit_causes_no_retry(
     await order()
     await outsider.finish()
     assert steps == ["run", "enter", "leave", "enter", "leave"]
+
+
+def test_a_wait_for_a_permit_that_another_thread_keeps_is_long_only_once() -> None:
+    """Each long wait takes half of the remaining time, so a few of them would use up the timeout."""
+
+    def main(cluster: coordlib.Cluster) -> None:
+        def call() -> None:
+            with cluster.semaphore("bank", 2):
+                pass
+
+        @cluster.transactional(timeout=60)
+        def copy() -> None:
+            nonlocal runs
+            runs += 1
+            if runs == 25:  # by now, repeated halving would have left less than a millisecond
+                with coordlib.independent():
+                    outsider.release()
+            context = contextvars.copy_context()  # without the block below, as for a sibling task
+            with cluster.semaphore("bank", 2):
+                Background(partial(context.run, call)).result()
+
+        runs = 0
+        outsider = cluster.semaphore("bank", 2)
+        outsider.acquire()
+        copy()
+        assert runs == 25
+
+    run_simulated(main)
 
 
 @pytest.mark.threads_only("the other tests cover tasks")

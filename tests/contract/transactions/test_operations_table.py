@@ -22,11 +22,21 @@ import pytest
 
 import coordlib
 import coordlib.types
-from coordlib.errors import KeyExists, StaleGrant, TransactionRefused, UsageError, VersionConflict
+from coordlib.errors import (
+    KeyExists,
+    KeyMissing,
+    StaleGrant,
+    TransactionConflict,
+    TransactionRefused,
+    UsageError,
+    VersionConflict,
+)
 from tests.support.accounts import Account, Renamed
 
 PAGE = Path(__file__).resolve().parents[3] / "docs/reference/transactions.md"
 CLAIM = "kept, or refused if it may be retried"
+NO_RETRY = "kept, and prevents a retry"
+BLOCKING_SNAPSHOT = "reads its snapshot, except in `AsyncCluster`"
 
 NOT_IN_TABLE = {
     "only creates an object": """
@@ -255,6 +265,12 @@ def park(w: World) -> Any:
     return consume(w, w.consumers)
 
 
+async def replay(w: World) -> None:
+    repaired = w.cluster.consumer_group("consumers", {Renamed: lambda _: None})
+    with suppress(KeyMissing):  # an earlier call has unparked the event
+        await w.do(lambda _: repaired.replay(1))
+
+
 def project(w: World) -> Any:
     return consume(w, w.projection)
 
@@ -361,6 +377,7 @@ WRITES = {
     "Projection.run": Write(lambda w: count_events(w, w.cluster.projection, "run"), notes, append),
     "ConsumerGroup.start": Write(lambda w: count_events(w, w.cluster.consumer_group, "start"), notes, append),
     "ConsumerGroup.run": Write(lambda w: count_events(w, w.cluster.consumer_group, "run"), notes, append),
+    "ConsumerGroup.replay": Write(replay, lambda w: w.consumers.parked(), park),
     "ConsumerGroup.discard": Write(lambda w: w.consumers.discard(1), lambda w: w.consumers.parked(), park),
 }
 
@@ -417,7 +434,6 @@ REFUSALS: dict[str, Step] = {
     "Map.wait_for": lambda w: w.map.wait_for("a"),
     "Batch.commit": lambda w: w.cluster.compare().then(coordlib.Put(w.map, "a", 2)).commit(),
     "Stream.delete": lambda w: w.stream.delete(),
-    "ConsumerGroup.replay": lambda w: w.consumers.replay(1),
     "EventualMap.*": use_eventual_map,
 }
 
@@ -496,8 +512,8 @@ def test_every_public_operation_is_in_the_table() -> None:
 
 
 def test_every_entry_of_the_table_is_tried() -> None:
-    assert set(listed_as("undone", "kept", CLAIM)) == set(WRITES)
-    assert set(listed_as("reads its snapshot", "reads outside it")) == set(READS)
+    assert set(listed_as("undone", "kept", CLAIM, NO_RETRY)) == set(WRITES)
+    assert set(listed_as("reads its snapshot", BLOCKING_SNAPSHOT, "reads outside it")) == set(READS)
     assert set(listed_as("held until the end")) == set(LOCKINGS)
     assert set(listed_as("refused")) == set(REFUSALS)
     assert set(TABLE) == {*WRITES, *READS, *LOCKINGS, *REFUSALS}
@@ -515,6 +531,10 @@ def test_a_write_is_undone_or_kept(run: Run, name: str) -> None:
         with pytest.raises(TransactionRefused, match="may retry"):
             await retried(w, write.run)
 
+    async def conflicts_without_retry(w: World) -> None:
+        with pytest.raises(TransactionConflict, match="did not retry"):
+            await retried(w, write.run)
+
     never = after()
     once = after(write.run)
     twice = after(write.run, write.run)
@@ -523,6 +543,8 @@ def test_a_write_is_undone_or_kept(run: Run, name: str) -> None:
     assert after(lambda w: rolled_back(w, write.run)) == (never if is_undone else once)
     if TABLE[name] == CLAIM:
         assert after(refused_in_retry) == never
+    elif TABLE[name] == NO_RETRY:
+        assert after(conflicts_without_retry) == once
     else:
         assert after(lambda w: retried(w, write.run)) == (once if is_undone else twice)
     assert after(lambda w: committed(w, in_two_tasks(write.run))) == twice
@@ -537,7 +559,8 @@ def test_a_read_sees_the_snapshot_or_the_current_state(run: Run, name: str) -> N
         await w.do_outside(read.change)
         current = await w.do_outside(read.run)
         assert current != before
-        expected = before if TABLE[name] == "reads its snapshot" else current
+        reads_snapshot = TABLE[name] == "reads its snapshot" or (TABLE[name] == BLOCKING_SNAPSHOT and not w.is_async)
+        expected = before if reads_snapshot else current
         assert await w.do(in_two_tasks(read.run)) == [expected, expected]
 
     run(lambda w: rolled_back(w, read_around_a_change), lambda w: retried(w, read.run), prepare=read.prepare)
