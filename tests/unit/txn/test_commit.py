@@ -64,7 +64,7 @@ def test_two_branches_always_have_the_same_outcome(has_writes: bool) -> None:
         name = type(result).__name__
         seen[name] = seen.get(name, 0) + 1
 
-    runs = explore(scenario, 2)
+    runs = explore(scenario, faults_max=2)
     assert runs > 300
     # All results occurred: committed, aborted, unknown, crashed.
     assert {"CommitResult", "TransactionAborted", "TransactionOutcomeUnknown", "NoneType"} <= set(seen)
@@ -80,7 +80,7 @@ def test_a_branch_and_a_map_write_always_have_the_same_outcome() -> None:
         world.settle()
         world.check(result)
 
-    assert explore(scenario, 3) > 100
+    assert explore(scenario, faults_max=3) > 100
 
 
 @pytest.mark.slow
@@ -90,7 +90,7 @@ def test_a_single_branch_commits_in_one_phase_without_a_log_entry() -> None:
         branch = world.enlist(world.stores[0])
         before = world.driver.index
         result = commit(world)
-        if not choices.taken or not any(choices.taken):
+        if not choices.faults:
             assert isinstance(result, CommitResult)
         if not world.is_crashed and world.outcome == TxStatus.NONE:
             assert world.driver.index == before
@@ -104,23 +104,23 @@ def test_a_single_branch_commits_in_one_phase_without_a_log_entry() -> None:
         else:
             assert result is None or isinstance(result, TransactionOutcomeUnknown)
 
-    assert explore(scenario, 4) > 20
+    assert explore(scenario, faults_max=4) > 20
 
 
 @pytest.fixture
 def world() -> CommitWorld:
     """A transaction with two branches, in an environment that injects no faults."""
-    world = CommitWorld(Choices((), 0))
+    world = CommitWorld(Choices())
     for store in world.stores:
         world.enlist(store)
     return world
 
 
 def test_branches_stay_prepared_if_the_log_no_longer_knows_the_outcome(world: CommitWorld) -> None:
-    world.driver.run(world.other, Transactions.skip.encode(mint_ms_of(world.gtid) + 1))
+    world.driver.run(world.agent_session, Transactions.skip.encode(mint_ms_of(world.gtid) + 1))
     with pytest.raises(TransactionOutcomeUnknown, match="no longer keeps its outcome"):
         world.run(commit_gen(world.tx, world.context))
-    (unfinished,) = world.left
+    (unfinished,) = world.unfinished
     assert not world.run_safely(retry_unfinished_gen(unfinished, world.agent))
     assert [branch.state for branch in world.branches] == ["prepared", "prepared"]
 

@@ -31,7 +31,7 @@ from tests.support.harnesses.commit import Choices, CommitWorld, ModelBranch, Mo
 def test_the_sweep_commits_a_prepared_branch_of_a_committed_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
     # Simulate an initiator that dies after logging its commit decision, but before committing any branch.
     monkeypatch.setattr("coordlib.txn.commit._send_commit_gen", lambda tx, context: iter(()))
-    world = CommitWorld(Choices((), 0))
+    world = CommitWorld(Choices())
     branches = [world.enlist(store) for store in world.stores]
     world.run_safely(commit_gen(world.tx, world.context))
     stores = {store.name: store for store in world.stores}
@@ -39,7 +39,7 @@ def test_the_sweep_commits_a_prepared_branch_of_a_committed_transaction(monkeypa
     world.run_safely(sweep_gen(stores, "n1", seen, world.agent))
     assert [branch.state for branch in branches] == ["committed", "committed"]
     assert sorted(world.forgotten) == sorted(seen)
-    world.apply(world.other, Transactions.forget.encode(world.forgotten))
+    world.apply(world.agent_session, Transactions.forget.encode(world.forgotten))
     assert world.run_safely(sweep_gen(stores, "n1", seen, world.agent)) == frozenset()
 
 
@@ -49,7 +49,7 @@ def test_only_the_node_with_the_journal_reports_its_branches() -> None:
 
     Each replica of a service has its own journal, so the branch may still be prepared on the other node.
     """
-    world = CommitWorld(Choices((), 0))
+    world = CommitWorld(Choices())
     journal = JournalResource("stock", MemoryJournal(), None)  # type: ignore[arg-type]  # the handler is unused
     participant = (journal.name, "n2", b"branch-xx")
     body = Transactions.decide.encode(world.gtid, world.tx.deadline_ms, participants=[participant])
@@ -96,17 +96,17 @@ def test_a_branch_that_another_process_finished_is_not_a_heuristic_outcome() -> 
 
     The log then no longer lists the branch. Recovery must not conclude that an operator finished it by hand.
     """
-    world = CommitWorld(Choices((), 0))
+    world = CommitWorld(Choices())
     store = RacingResource(world, "orders")
     name = BranchName(store.tag, b"nn", 1, execution=EXECUTION_MIN, deadline_ms=world.tx.deadline_ms)
     branch = ModelBranch(world, store, name.pack())
     branch.state = "prepared"
     listed = [(store.name, "n2", branch.bqual)]
     world.apply(world.session, Transactions.decide.encode(world.gtid, world.tx.deadline_ms, participants=listed))
-    world.apply(world.other, Transactions.forget.encode([(world.gtid, branch.bqual)]))
+    world.apply(world.agent_session, Transactions.forget.encode([(world.gtid, branch.bqual)]))
     in_doubt = world.run_safely(recover_gen(store, world.agent))
     assert (world.agent.counters, in_doubt) == ({}, [])
-    assert branch.state == "committed"
+    assert [each.state for each in store.branches.values()] == ["committed"]
 
 
 def callee_branch(world: CommitWorld, monkeypatch: pytest.MonkeyPatch) -> tuple[ModelResource, bytes, Mock]:
@@ -121,26 +121,26 @@ def callee_branch(world: CommitWorld, monkeypatch: pytest.MonkeyPatch) -> tuple[
 
 
 def test_a_duplicate_is_rolled_back_even_if_the_log_then_drops_its_record(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = CommitWorld(Choices((), 0))
+    world = CommitWorld(Choices())
     store, _, finish = callee_branch(world, monkeypatch)
     world.apply(world.session, Transactions.decide.encode(world.gtid))
     world.after_query = world.drop_record
     world.run_safely(recover_gen(store, world.agent))
-    finish.assert_called_once_with(False)
+    finish.assert_called_once_with(commit=False)
 
 
 def test_a_callees_branch_commits_if_the_decision_overtakes_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = CommitWorld(Choices((), 0))
+    world = CommitWorld(Choices())
     store, bqual, finish = callee_branch(world, monkeypatch)
     world.crash()
     decide = Transactions.decide.encode(world.gtid, participants=[(store.name, "n2", bqual)])
-    world.after_query = lambda: world.apply(world.other, decide)
+    world.after_query = lambda: world.apply(world.agent_session, decide)
     world.run_safely(recover_gen(store, world.agent))
-    finish.assert_called_once_with(True)
+    finish.assert_called_once_with(commit=True)
 
 
 def test_a_branch_from_before_a_failover_is_reported_after_its_record_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = CommitWorld(Choices((), 0))
+    world = CommitWorld(Choices())
     store, bqual, finish = callee_branch(world, monkeypatch)
     monkeypatch.setattr(store, "predates_failover", lambda bqual: True)
     world.apply(world.session, Transactions.decide.encode(world.gtid))
@@ -148,14 +148,16 @@ def test_a_branch_from_before_a_failover_is_reported_after_its_record_is_gone(mo
     for _ in range(2):
         assert world.run_safely(recover_gen(store, world.agent))
     assert world.agent.counters == {"heuristics": 1}
-    world.apply(world.other, Transactions.heuristic.encode(world.gtid, bqual, Finish.HEURISTIC_COMMIT.value, "ada"))
+    world.apply(
+        world.agent_session, Transactions.heuristic.encode(world.gtid, bqual, Finish.HEURISTIC_COMMIT.value, "ada")
+    )
     world.run_safely(recover_gen(store, world.agent))
-    finish.assert_called_once_with(True)
+    finish.assert_called_once_with(commit=True)
 
 
 def test_a_sweep_leaves_an_unverified_branch_to_its_process_while_that_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     """After a failover, only the process that prepared a branch can prove that it has committed."""
-    world = CommitWorld(Choices((), 0))
+    world = CommitWorld(Choices())
     store = world.stores[0]
     monkeypatch.setattr(store, "finish", lambda *_: Finish.UNVERIFIED)
     listed = [(store.name, process_name_of(world.session), b"branch")]
@@ -183,7 +185,7 @@ class BusyResource(ModelResource):
 
 
 def test_a_branch_that_cannot_be_finished_does_not_block_the_others() -> None:
-    world = CommitWorld(Choices((), 0))
+    world = CommitWorld(Choices())
     store = BusyResource(world, "orders")
     for _ in range(2):
         world.enlist(store).state = "prepared"
@@ -203,7 +205,7 @@ def test_a_branch_that_cannot_be_finished_does_not_block_the_others() -> None:
 
 
 def test_recovery_records_a_branch_that_was_rolled_back_against_the_decision(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = CommitWorld(Choices((), 0))
+    world = CommitWorld(Choices())
     branch = world.enlist(store := world.stores[0])
     branch.prepare()
     world.apply(world.session, Transactions.decide.encode(world.gtid, participants=[(store.name, "n1", branch.bqual)]))
@@ -214,7 +216,7 @@ def test_recovery_records_a_branch_that_was_rolled_back_against_the_decision(mon
 
 
 def test_a_background_rollback_records_a_branch_that_was_committed_by_hand(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = CommitWorld(Choices((), 0))
+    world = CommitWorld(Choices())
     branch = world.enlist(world.stores[0])
     monkeypatch.setattr(branch, "rollback", Mock(side_effect=BranchHeuristic(Finish.HEURISTIC_COMMIT, "committed")))
     assert world.run_safely(
@@ -224,7 +226,7 @@ def test_a_background_rollback_records_a_branch_that_was_committed_by_hand(monke
 
 
 def test_recovery_does_not_retry_after_its_node_has_stopped() -> None:
-    world = CommitWorld(Choices((), 0))
+    world = CommitWorld(Choices())
     branch = world.enlist(world.stores[0])
     branch.prepare()
     operation = retry_unfinished_gen(Unfinished(world.gtid, None, tuple(world.tx.participants)), world.agent)
@@ -236,7 +238,7 @@ def test_recovery_does_not_retry_after_its_node_has_stopped() -> None:
 
 def test_an_outcome_before_the_horizon_is_never_presumed() -> None:
     """The log may have forgotten how a very old transaction ended, so only an operator can resolve its branches."""
-    world = CommitWorld(Choices((), 0))
+    world = CommitWorld(Choices())
     branch = world.enlist(world.stores[0])
     branch.state = "prepared"
     world.driver.machine.kind(Transactions).horizon_ms = mint_ms_of(world.gtid) + 1
@@ -250,14 +252,16 @@ def test_an_outcome_before_the_horizon_is_never_presumed() -> None:
 )
 def test_an_operators_record_finishes_a_branch_whose_outcome_is_lost(ending: Finish, state: str) -> None:
     """An operator can record an outcome in the log. That is the only manual way to finish a service's branch."""
-    world = CommitWorld(Choices((), 0))
+    world = CommitWorld(Choices())
     branches = [world.enlist(world.stores[0]) for _ in range(2)]
     for branch in branches:
         branch.state = "prepared"
-    world.driver.run(world.other, Transactions.skip.encode(mint_ms_of(world.gtid) + 1))
+    world.driver.run(world.agent_session, Transactions.skip.encode(mint_ms_of(world.gtid) + 1))
     if ending is Finish.HEURISTIC_COMMIT:
         world.outcome = TxStatus.COMMITTED  # the lost log had decided to commit
-    world.driver.run(world.other, Transactions.heuristic.encode(world.gtid, branches[0].bqual, ending.value, "people"))
+    world.driver.run(
+        world.agent_session, Transactions.heuristic.encode(world.gtid, branches[0].bqual, ending.value, "people")
+    )
     in_doubt = world.run_safely(recover_gen(world.stores[0], world.agent))
     assert (world.agent.counters["recovered"], len(in_doubt)) == (1, 1)
     assert [branch.state for branch in branches] == [state, "prepared"]
@@ -270,7 +274,7 @@ def test_a_branch_of_a_live_initiator_expires_even_in_an_idle_cluster(lifetime_m
 
     The timestamp of the last log entry is no substitute, because an idle cluster writes no new entries.
     """
-    world = CommitWorld(Choices((), 0), Limits(tx_lifetime_ms=lifetime_ms))
+    world = CommitWorld(Choices(), Limits(tx_lifetime_ms=lifetime_ms))
     branch = world.enlist(world.stores[0])
     branch.state = "prepared"
     world.driver.now_ms += lifetime_ms
@@ -299,7 +303,7 @@ class NoOpHandler:
 
 def test_a_prepared_branch_in_a_journal_waits_for_its_own_deadline_only() -> None:
     """The journal stores the deadline, so a restarted service need not wait for the maximum transaction lifetime."""
-    world = CommitWorld(Choices((), 0))
+    world = CommitWorld(Choices())
     resource = JournalResource("stock", MemoryJournal(id=b"j"), NoOpHandler())
     deadline_ms = world.tx.deadline_ms
     branch = JournalBranch(resource, world.gtid, world.tx.name_branch(resource.tag), deadline_ms, None)
@@ -314,19 +318,19 @@ def test_a_prepared_branch_in_a_journal_waits_for_its_own_deadline_only() -> Non
 
 def test_an_interrupted_one_phase_commit_is_not_resolved_in_the_log() -> None:
     """The log has no record of a one-phase commit and would answer "aborted", even if the branch committed."""
-    world = CommitWorld(Choices((), 0))
+    world = CommitWorld(Choices())
     world.enlist(world.stores[0])
     operation = commit_gen(world.tx, world.context)
     next(operation)  # waits for the commit
     operation.close()
-    (left,) = world.left
+    (left,) = world.unfinished
     assert world.run_safely(retry_unfinished_gen(left, world.agent))
     assert world.outcome == TxStatus.NONE
     assert world.tx.state is State.UNKNOWN
 
 
 def test_a_read_only_branch_is_not_told_to_commit() -> None:
-    world = CommitWorld(Choices((), 0))
+    world = CommitWorld(Choices())
     branches = [world.enlist(store) for store in world.stores]
     participants = tuple(world.tx.participants)
     participants[0].read_vote(Success(branches[0].prepare()))
@@ -346,7 +350,7 @@ def test_a_running_callee_removes_its_own_finished_listener() -> None:
     A listener is an empty branch that tells the service how a transaction ended. Recovery on other nodes leaves the
     listener alone as long as the service is running.
     """
-    world = CommitWorld(Choices((), 0))
+    world = CommitWorld(Choices())
     bqual = Listener(BranchName(LISTENERS.tag, b"n2", 1).pack(), world.session).bqual
     world.apply(world.session, Transactions.decide.encode(world.gtid, participants=[(LISTENERS.name, "n2", bqual)]))
     seen = {(world.gtid, bqual)}

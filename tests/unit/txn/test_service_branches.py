@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
-from typing import Any
+from enum import Enum, auto
+from typing import Any, assert_never
 from unittest.mock import Mock
 
 import pytest
@@ -44,7 +45,40 @@ from coordlib.txn.service_record import ServiceBranch
 from coordlib.txn.transaction import CommitResult
 from coordlib.txn.work import BRANCHES_MAX
 from coordlib.wire.messages import RequestKind
-from tests.support.harnesses.commit import Choices, CommitWorld, Crashed, ModelBranch, explore
+from tests.support.harnesses.commit import (
+    Arrival,
+    Choices,
+    CommitWorld,
+    Crashed,
+    FinishFault,
+    ModelBranch,
+    PrepareFault,
+    explore,
+)
+
+
+class CallFault(Enum):
+    """What happens when the initiator sends a message to a service."""
+
+    NONE = auto()
+    REPLY_LOST = auto()
+    DELAYED = auto()
+    NO_ROUTE = auto()
+    DUPLICATED = auto()  # the message is answered, and a copy arrives later
+    HOST_RESTARTS = auto()
+    DISCONNECTED_AFTER_ARRIVAL = auto()
+    DISCONNECTED_IN_TRANSIT = auto()
+
+
+class ServiceInterference(Enum):
+    """What happens between two steps of an initiator that calls services."""
+
+    NONE = auto()
+    INITIATOR_CRASHES = auto()
+    DELAYED_CALL_ARRIVES = auto()
+    SERVICES_INQUIRE = auto()
+    DEADLINE_PASSES = auto()
+    DELAYED_COMMAND_ARRIVES = auto()
 
 
 class Shelf:
@@ -119,7 +153,7 @@ class ServiceWorld(CommitWorld):
     def __init__(self, choices: Choices) -> None:
         super().__init__(choices)
         self.hosts = {name: ServiceHost(self, name) for name in ("shelf", "till")}
-        self.late_calls: list[tuple[ServiceHost, int, bytes]] = []
+        self.delayed_calls: list[tuple[ServiceHost, int, bytes]] = []
 
     def host_of(self, target: int) -> ServiceHost:
         return list(self.hosts.values())[target]
@@ -130,54 +164,66 @@ class ServiceWorld(CommitWorld):
         self.tx.participants.append(participant)
         return participant
 
-    def perform(self, operation: Step, with_faults: bool) -> Any:
-        if not isinstance(operation, Request) or operation.kind != RequestKind.CALL:
-            return super().perform(operation, with_faults)
-        host = self.host_of(operation.target)
-        if not with_faults:
-            return host.answer(operation.body)
-        pick = self.choices.choose(8)
-        if pick == 1:
-            host.answer(operation.body)
-            raise CallTimeout("the answer was lost")
-        if pick == 2:
-            self.late_calls.append((host, host.session, operation.body))
-            raise CallTimeout("the call is still in transit")
-        if pick == 3:
-            raise ServiceUnreachable("no route to the service")
-        if pick == 4:
-            self.late_calls.append((host, host.session, operation.body))  # a copy arrives later
-        if pick == 5:
-            host.start()
-            raise ServiceUnreachable("that session has ended")
-        if pick == 6:
-            host.answer(operation.body)
-            raise CallLost("the connection broke after the call had arrived")
-        if pick == 7:
-            self.late_calls.append((host, host.session, operation.body))
-            raise CallLost("the connection broke, but the call may still arrive")
-        return host.answer(operation.body)
+    def perform(self, step: Step, with_faults: bool) -> Any:
+        if not isinstance(step, Request) or step.kind != RequestKind.CALL:
+            return super().perform(step, with_faults)
+        host = self.host_of(step.target)
+        fault = self.choices.choose(CallFault) if with_faults else CallFault.NONE
+        match fault:
+            case CallFault.NONE:
+                return host.answer(step.body)
+            case CallFault.REPLY_LOST:
+                host.answer(step.body)
+                raise CallTimeout("the answer was lost")
+            case CallFault.DELAYED:
+                self._delay(host, step.body)
+                raise CallTimeout("the call is still in transit")
+            case CallFault.NO_ROUTE:
+                raise ServiceUnreachable("no route to the service")
+            case CallFault.DUPLICATED:
+                self._delay(host, step.body)
+                return host.answer(step.body)
+            case CallFault.HOST_RESTARTS:
+                host.start()
+                raise ServiceUnreachable("that session has ended")
+            case CallFault.DISCONNECTED_AFTER_ARRIVAL:
+                host.answer(step.body)
+                raise CallLost("the connection broke after the call had arrived")
+            case CallFault.DISCONNECTED_IN_TRANSIT:
+                self._delay(host, step.body)
+                raise CallLost("the connection broke, but the call may still arrive")
+            case unhandled:
+                assert_never(unhandled)
+
+    def _delay(self, host: ServiceHost, body: bytes) -> None:
+        self.delayed_calls.append((host, host.session, body))
 
     def interleave(self) -> None:
         """Let another event, such as a crash or a late message, happen before the initiator's next step."""
-        pick = self.choices.choose(6)
-        if pick == 1:
-            self.crash()
-            raise Crashed
-        if pick == 2 and self.late_calls:
-            self.deliver_late()
-        elif pick == 3:
-            self.driver.now_ms += 1500
-            self.inquire()
-        elif pick == 4 and not self.is_overdue:
-            self.is_overdue = True
-            self.driver.now_ms += 6000
-            self.inquire()
-        elif pick == 5 and self.late:
-            self.apply(self.session, self.late.pop(0))
+        match self.choices.choose(ServiceInterference):
+            case ServiceInterference.NONE:
+                pass
+            case ServiceInterference.INITIATOR_CRASHES:
+                self.crash()
+                raise Crashed
+            case ServiceInterference.DELAYED_CALL_ARRIVES:
+                if self.delayed_calls:
+                    self.deliver_delayed_call()
+            case ServiceInterference.SERVICES_INQUIRE:
+                self.driver.now_ms += 1500
+                self.inquire()
+            case ServiceInterference.DEADLINE_PASSES:
+                if not self.is_overdue:
+                    self.pass_deadline()
+                    self.inquire()
+            case ServiceInterference.DELAYED_COMMAND_ARRIVES:
+                if self.delayed_commands:
+                    self.apply_delayed_command()
+            case unhandled:
+                assert_never(unhandled)
 
-    def deliver_late(self) -> None:
-        host, session, body = self.late_calls.pop(0)
+    def deliver_delayed_call(self) -> None:
+        host, session, body = self.delayed_calls.pop(0)
         if host.session == session:
             host.answer(body)
 
@@ -194,8 +240,7 @@ class ServiceWorld(CommitWorld):
                 self.run_safely(host.service_branches.inquire_gen(branch))
 
     def settle(self) -> None:
-        is_first = self.choices.choose(2) == 0
-        if is_first:
+        if self.choices.choose(Arrival) is Arrival.BEFORE_RECOVERY:
             self._deliver_all()
         super().settle()
         self._deliver_all()
@@ -206,11 +251,11 @@ class ServiceWorld(CommitWorld):
             in_doubt = self.run_safely(recover_gen(host.resource, self.agent))
             assert not in_doubt
             host.resource.redeliver_outcomes()
-        self.apply(self.other, Transactions.forget.encode(self.forgotten))
+        self.apply(self.agent_session, Transactions.forget.encode(self.forgotten))
 
     def _deliver_all(self) -> None:
-        while self.late_calls:
-            self.deliver_late()
+        while self.delayed_calls:
+            self.deliver_delayed_call()
 
 
 def order_gen(world: ServiceWorld, names: list[str]) -> OpGen[CommitResult]:
@@ -265,7 +310,7 @@ def test_services_do_their_work_once_or_not_at_all(names: list[str]) -> None:
         elif isinstance(result, TransactionAborted):
             assert not is_committed
 
-    assert explore(scenario, 2) > 500
+    assert explore(scenario, faults_max=2) > 500
     assert {"CommitResult", "TransactionAborted", "NoneType"} <= set(seen)
 
 
@@ -285,12 +330,12 @@ def test_a_single_service_commits_in_one_phase_without_a_log_entry() -> None:
         elif isinstance(result, TransactionAborted):
             assert host.sold == []
 
-    assert explore(scenario, 2) > 100
+    assert explore(scenario, faults_max=2) > 100
 
 
 @pytest.fixture
 def world() -> ServiceWorld:
-    return ServiceWorld(Choices((), 0))
+    return ServiceWorld(Choices())
 
 
 def ask(world: ServiceWorld, call: ServiceCall) -> ServiceReply:
@@ -472,7 +517,7 @@ def test_a_branch_that_votes_no_but_stays_prepared_is_recovered_by_the_deadline(
     (branch,) = world.hosts["shelf"].service_branches.live.values()
     store = world.stores[0]
     branch.enlist(stranded := ModelBranch(world, store, branch.name_branch(store.tag)))
-    world.choices = Choices((4, 1), 2)  # the connection is lost after the prepare, and again before the rollback
+    world.choices = Choices([PrepareFault.REPLY_LOST, FinishFault.REQUEST_LOST], faults_max=2)
     assert ask(world, first._replace(verb=Verb.PREPARE, seq=2)).status == Status.NO
     assert stranded.state == "prepared"
     if not is_direct:
@@ -480,7 +525,7 @@ def test_a_branch_that_votes_no_but_stays_prepared_is_recovered_by_the_deadline(
 
     world.driver.now_ms = world.tx.deadline_ms + 1
     assert world.run_safely(recover_gen(store, world.agent)) == []
-    assert stranded.state == "rolled back"
+    assert [each.state for each in store.branches.values()] == ["rolled back"]
 
 
 def test_prepare_is_resent_only_until_the_timeout(world: ServiceWorld, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -512,7 +557,7 @@ def test_a_forgotten_branch_never_begins_again() -> None:
     A service remembers only a limited number of finished transactions, so it may not recognise the duplicate. It
     therefore refuses an unknown transaction unless that transaction is newer than every forgotten one.
     """
-    world = ServiceWorld(Choices((), 0))
+    world = ServiceWorld(Choices())
     host = world.hosts["shelf"]
     host.service_branches = ServiceBranches("shelf", b"nt", world.agent, nullcontext(), ended_max=2)
     gtids = [join_gtid(1000 + number, 1, 0) for number in range(7)]
