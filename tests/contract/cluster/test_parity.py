@@ -9,6 +9,7 @@ import pytest
 
 import coordlib
 import coordlib.types
+from tests.support.completeness import check_complete
 
 # `in` and `len()` cannot be awaited, so the async maps provide methods instead.
 ONLY_ASYNC_MAP = {"contains", "size"}
@@ -51,7 +52,7 @@ def test_sync_and_async_classes_have_the_same_methods_and_parameters(
     plain: type[Any], asynchronous: type[Any], only_asynchronous: set[str]
 ) -> None:
     ours, theirs = operations(plain), operations(asynchronous)
-    assert set(theirs) - only_asynchronous == set(ours)
+    check_complete(required=ours, listed=set(theirs) - only_asynchronous, where=f"the class {asynchronous.__name__}")
     for name, function in ours.items():
         parameters = list(inspect.signature(function).parameters.values())
         others = list(inspect.signature(theirs[name]).parameters.values())

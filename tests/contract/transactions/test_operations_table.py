@@ -32,6 +32,7 @@ from coordlib.errors import (
     VersionConflict,
 )
 from tests.support.accounts import Account, Renamed
+from tests.support.completeness import check_complete
 
 PAGE = Path(__file__).resolve().parents[3] / "docs/reference/transactions.md"
 CLAIM = "kept, or refused if it may be retried"
@@ -507,15 +508,19 @@ def test_every_public_operation_is_in_the_table() -> None:
             if inspect.isclass(kind) and not issubclass(kind, BaseException):
                 owner = name.removeprefix("Async")
                 operations |= {f"{SAME_AS.get(owner, owner)}.{method}" for method in methods_of(kind)}
-    assert {name for name in operations if not any(fnmatchcase(name, pattern) for pattern in patterns)} == set()
+    missing = sorted(name for name in operations if not any(fnmatchcase(name, pattern) for pattern in patterns))
+    assert not missing, f"add {missing} to the table in docs/reference/transactions.md, or to NOT_IN_TABLE in this file"
     assert [pattern for pattern in patterns if not any(fnmatchcase(name, pattern) for name in operations)] == []
 
 
 def test_every_entry_of_the_table_is_tried() -> None:
-    assert set(listed_as("undone", "kept", CLAIM, NO_RETRY)) == set(WRITES)
-    assert set(listed_as("reads its snapshot", BLOCKING_SNAPSHOT, "reads outside it")) == set(READS)
-    assert set(listed_as("held until the end")) == set(LOCKINGS)
-    assert set(listed_as("refused")) == set(REFUSALS)
+    this_file = "tests/contract/transactions/test_operations_table.py"
+    writes = listed_as("undone", "kept", CLAIM, NO_RETRY)
+    reads = listed_as("reads its snapshot", BLOCKING_SNAPSHOT, "reads outside it")
+    check_complete(required=writes, listed=WRITES, where=f"WRITES in {this_file}")
+    check_complete(required=reads, listed=READS, where=f"READS in {this_file}")
+    check_complete(required=listed_as("held until the end"), listed=LOCKINGS, where=f"LOCKINGS in {this_file}")
+    check_complete(required=listed_as("refused"), listed=REFUSALS, where=f"REFUSALS in {this_file}")
     assert set(TABLE) == {*WRITES, *READS, *LOCKINGS, *REFUSALS}
 
 

@@ -23,6 +23,7 @@ import coordlib
 from coordlib.operations.instruments import OperationName
 from tests.support.clusters import SECRET
 from tests.support.command_line import free_endpoint
+from tests.support.completeness import check_complete
 from tests.support.programs import Program, until
 from tests.support.status_site import Site
 
@@ -54,7 +55,7 @@ def test_every_name_of_an_operation_is_documented() -> None:
     documented = {"transaction"}
     for prefix, names in re.findall(r"^\| `(\w+\.)` \| ([^|]*)\|", page, re.MULTILINE):
         documented |= {prefix + name for name in re.findall(r"`(\w+)`", names)}
-    assert documented == set(get_args(OperationName))
+    check_complete(required=get_args(OperationName), listed=documented, where="docs/reference/operations.md")
 
 
 def test_locks_report_their_waits_holds_and_timeouts(cluster: coordlib.Cluster, site: Site) -> None:

@@ -257,6 +257,8 @@ def _run_campaign(options: argparse.Namespace) -> int:
             is_good = False
         for name in missing:
             print(f"never occurred: {name} ({MARKS[name]})")
+        if missing:
+            print("to reach a new situation or command, extend a workload in tests/simulation/campaign/workloads/")
         is_good = is_good and not missing
     if total.failed:
         print(f"{len(total.failed)} seeds failed: {sorted(outcome.seed for outcome in total.failed)}")

@@ -36,12 +36,14 @@ from coordlib.machine.members import MemberRegistry
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.transaction_replies import TxStatus
 from coordlib.machine.transactions import Transactions
+from tests.support.completeness import check_complete
 from tests.support.harnesses.machine import MachineDriver, restore, snapshot
 from tests.support.harnesses.random_requests import ARGUMENTS, RandomRequests
 
 SEEDS = 90
 STEPS = 150
 DECLARED = {each.name for known in (COMMANDS, CONDITIONS, WRITES, QUERIES) for each in known.values()}
+ARGUMENTS_TABLE = "ARGUMENTS in tests/support/harnesses/random_requests.py"
 
 # Many derived values matter only at a limit. Each history uses about half of these.
 LOW_LIMITS = {
@@ -176,14 +178,17 @@ def read_as_node(machine: Machine) -> dict[str, Any]:
     }
 
 
+def test_every_declaration_has_random_arguments() -> None:
+    check_complete(required=DECLARED, listed=[each.name for each in ARGUMENTS], where=ARGUMENTS_TABLE)
+
+
 @pytest.mark.slow
 def test_a_twin_that_restarts_from_snapshots_agrees_on_every_command_and_query(monkeypatch: pytest.MonkeyPatch) -> None:
     # Like a cursor, the overflow is local and keeps old revisions readable. `test_full_history` restarts with one.
     monkeypatch.setattr("coordlib.machine.history_overflow.AGE_MS_MAX", -1)
-    assert {each.name for each in ARGUMENTS} == DECLARED, "add the new declaration to ARGUMENTS"
     succeeded: set[str] = set()
     for seed in range(SEEDS):
         twins = Twins(seed)
         twins.run()
         succeeded |= twins.succeeded
-    assert succeeded == DECLARED, "some requests never succeeded: improve their ARGUMENTS"
+    assert succeeded == DECLARED, f"{sorted(DECLARED - succeeded)} never succeeded: improve {ARGUMENTS_TABLE}"

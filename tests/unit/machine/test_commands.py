@@ -26,14 +26,23 @@ from coordlib.machine.sessions import Sessions
 from coordlib.machine.snapshots import Block
 from coordlib.machine.streams import Streams
 from coordlib.machine.transactions import Transactions
+from tests.support.completeness import check_complete
 from tests.support.harnesses.machine import COMMANDS, LAYOUT, NONCE, QUERIES
 
 LIMITS = Limits()
 
 
 def test_there_is_an_example_of_every_command_and_query() -> None:
-    assert set(commands.COMMANDS.values()) == set(COMMANDS)
-    assert set(commands.QUERIES.values()) == set(QUERIES)
+    check_complete(
+        required=[command.name for command in commands.COMMANDS.values()],
+        listed=[command.name for command in COMMANDS],
+        where="COMMANDS in tests/support/harnesses/machine.py",
+    )
+    check_complete(
+        required=[query.name for query in commands.QUERIES.values()],
+        listed=[query.name for query in QUERIES],
+        where="QUERIES in tests/support/harnesses/machine.py",
+    )
     for declared, data in COMMANDS.items():
         assert commands.decode_command(data, LIMITS)[0] is declared
     for asked, data in QUERIES.items():
@@ -41,15 +50,17 @@ def test_there_is_an_example_of_every_command_and_query() -> None:
 
 
 def test_the_format_reference_lists_every_number_and_argument() -> None:
-    text = (Path(__file__).parents[3] / "docs/internals/formats-machine.md").read_text()
+    page = "docs/internals/formats-machine.md"
+    text = (Path(__file__).parents[3] / page).read_text()
+    rows = [f"| {block.value} | {block.name} |" for block in Block]
     for known in (commands.COMMANDS, commands.QUERIES, commands.CONDITIONS, commands.WRITES):
         for number, declared in known.items():
-            assert f"\n| {number} | {declared.name} | {', '.join(declared._names)} |" in text
-    for block in Block:
-        assert f"\n| {block.value} | {block.name} |" in text
+            rows.append(f"| {number} | {declared.name} | {', '.join(declared._names)} |")
+    missing = [row for row in rows if f"\n{row}" not in text]
+    assert not missing, f"add these rows to {page}: {missing}"
     for kind in KINDS:
         for name in (*kind.FIELDS, *kind.TABLES):
-            assert re.search(rf"\n\| {kind.__name__} \|.*\b{name}\b", text), name
+            assert re.search(rf"\n\| {kind.__name__} \|.*\b{name}\b", text), f"add {name} to {kind.__name__} in {page}"
 
 
 def types_in(hint: Any) -> Iterator[Any]:

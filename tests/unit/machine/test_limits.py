@@ -21,6 +21,7 @@ from coordlib.machine.sessions import OVERLOAD_FACTOR, Sessions
 from coordlib.machine.streams import ANY, Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.quotas import REMEDIES, warnings_of
+from tests.support.completeness import check_complete
 from tests.support.harnesses.machine import MachineDriver, ready
 
 PAGE_ITEMS_MAX = Tuning().scan_items_max
@@ -216,8 +217,11 @@ TESTED_SEPARATELY = {
 
 
 def test_every_limit_has_a_test() -> None:
-    """A new limit needs an entry in `REFUSED` or in `TESTED_SEPARATELY`."""
-    assert set(Limits._fields) == {limit for limit, _, _ in REFUSED} | set(TESTED_SEPARATELY)
+    check_complete(
+        required=Limits._fields,
+        listed={limit for limit, _, _ in REFUSED} | set(TESTED_SEPARATELY),
+        where="REFUSED or TESTED_SEPARATELY in tests/unit/machine/test_limits.py",
+    )
     source = "".join(path.read_text(encoding="utf-8") for path in Path(__file__).parent.glob("test_*.py"))
     assert [name for name in TESTED_SEPARATELY.values() if f"def {name}(" not in source] == []
 

@@ -20,6 +20,7 @@ from coordlib.machine.services import Services
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.streams import ANY, Streams
 from coordlib.machine.transactions import Transactions
+from tests.support.completeness import check_complete
 from tests.support.harnesses.machine import MachineDriver, restore, snapshot
 
 TTL_MS = 10_000
@@ -194,13 +195,18 @@ class OpenSnapshot:
 
 def test_every_command_has_a_situation() -> None:
     """The `SITUATIONS` table needs a successful example of each command. A refused command would test nothing."""
-    seen = set()
+    covered = []
     for name, situation in SITUATIONS.items():
         populated = PopulatedMachine()
         session, command = situation(populated)
-        seen.add(decode(command)[0])
+        number, *_ = decode(command)
+        covered.append(COMMANDS[number].name)
         assert decode_reply(populated.apply(session, command).reply) is not None, name
-    assert seen == set(COMMANDS)
+    check_complete(
+        required=[declared.name for declared in COMMANDS.values()],
+        listed=covered,
+        where="SITUATIONS in tests/unit/machine/test_open_snapshots.py",
+    )
 
 
 @pytest.mark.slow
