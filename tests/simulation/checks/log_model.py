@@ -7,7 +7,7 @@ applied by any member, that member's reply is checked against the model.
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from coordlib.cbor import decode
 from coordlib.config.model import Timing
@@ -32,6 +32,8 @@ from tests.simulation.checks.lock_model import Claim, LockModel
 from tests.simulation.checks.marks import Marks
 
 __all__ = ["LogModel", "Observed", "parts_of"]
+
+_ID_OPCODES: Final = frozenset(number for number, command in commands.COMMANDS.items() if command.kind is IdWindows)
 
 
 class Observed(Protocol):
@@ -112,7 +114,7 @@ class LogModel:
             if isinstance(consequence, SessionOpened):
                 self._sessions.add(consequence.session)
         opcode = args[0]
-        if IdWindows.lease.number <= opcode <= IdWindows.exclude.number:
+        if opcode in _ID_OPCODES:
             self.windows.apply(entry.index, args, applied.reply)
             return set()
         if commands.is_success(applied.reply):
@@ -291,10 +293,21 @@ class _Windows:
                 self._check_exhausted(index, args[1])
         elif opcode == IdWindows.exclude.number:
             self._check_exclusion(index, args, error)
-        elif opcode != IdWindows.skip.number:
+        elif opcode in (IdWindows.renew.number, IdWindows.return_.number):
             self._check_holder_request(index, args, error, results)
-        elif error is None and args[1] > self._floor_ms:
-            self._floor_ms = args[1]
+        elif opcode == IdWindows.skip.number:
+            if error is None:
+                self._skip(floor_ms=args[1])
+        else:
+            raise Violation(
+                "id model",
+                f"entry {index} is an {commands.COMMANDS[opcode].name}, which the model does not know: "
+                "add it to the model of id windows in tests/simulation/checks/log_model.py",
+            )
+
+    def _skip(self, floor_ms: int) -> None:
+        if floor_ms > self._floor_ms:
+            self._floor_ms = floor_ms
             for leases in self._leases.values():
                 for lease in leases.values():
                     lease.is_skipped = True

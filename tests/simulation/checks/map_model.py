@@ -3,6 +3,8 @@ A reference model of the maps. It applies the commands in the Raft log to plain 
 
 The reply to each map command is checked against the model. The model also keeps every past value, so that a read can be
 checked against what the maps contained when the read ran.
+
+Every command of `Maps` must be in either `MODELLED` or `EXEMPT`. Any other command fails the run.
 """
 
 from __future__ import annotations
@@ -11,21 +13,107 @@ from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise
 from operator import itemgetter
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from coordlib.api.encoding.codec import Span
-from coordlib.machine.commands import COMMANDS
+from coordlib.machine.commands import COMMANDS, CONDITIONS, Command
 from coordlib.machine.maps import Maps
 from coordlib.machine.streams import Streams
 from coordlib.testing.simulation.violation import Violation
 from tests.simulation.checks.marks import Marks
 
-__all__ = ["MAP_COMMANDS", "MapKey", "MapModel"]
-
-MAP_COMMANDS: Final = range(Maps.put.number, Maps.compare_and_set.number + 1)
+__all__ = ["EXEMPT", "MODELLED", "MapKey", "MapModel"]
 
 MapKey = tuple[bytes, bytes]
 """An encoded (map name, key) pair."""
+
+Content: TypeAlias = Mapping[bytes, bytes]
+"""The keys and values of one map."""
+
+
+class Effect(NamedTuple):
+    """What a command that succeeds should do."""
+
+    reply: list[Any] | None  # without the revision that ends it, or None if the command should have been refused
+    changes: Mapping[bytes, bytes | None]  # a value of None deletes the key
+
+
+# Each of these functions takes a map's content and the arguments of a command, apart from the map's name. The model
+# has no clock, so it ignores a ttl.
+
+
+def _put(content: Content, key: bytes, value: bytes) -> Effect:
+    return Effect(reply=[], changes={key: value})
+
+
+def _insert(content: Content, key: bytes, value: bytes) -> Effect:
+    if key in content:
+        return Effect(reply=None, changes={})
+    return Effect(reply=[], changes={key: value})
+
+
+def _setdefault(content: Content, key: bytes, value: bytes, _ttl_ms: int | None) -> Effect:
+    if key in content:
+        return Effect(reply=[content[key], False], changes={})
+    return Effect(reply=[value, True], changes={key: value})
+
+
+def _delete(content: Content, key: bytes) -> Effect:
+    return Effect(reply=[key in content], changes={key: None})
+
+
+def _pop(content: Content, key: bytes) -> Effect:
+    return Effect(reply=[content.get(key)], changes={key: None})
+
+
+def _popitem(content: Content) -> Effect:
+    if not content:
+        return Effect(reply=[None, None], changes={})
+    key = min(content)
+    return Effect(reply=[key, content[key]], changes={key: None})
+
+
+def _update(content: Content, pairs: Content, _ttl_ms: int | None) -> Effect:
+    return Effect(reply=[], changes=pairs)
+
+
+def _clear(content: Content) -> Effect:
+    return Effect(reply=[len(content)], changes=dict.fromkeys(content))
+
+
+def _compare_and_set(
+    content: Content, key: bytes, expected: bytes | None, new: bytes | None, _ttl_ms: int | None
+) -> Effect:
+    current = content.get(key)
+    if current != expected:
+        return Effect(reply=[False, current], changes={})
+    return Effect(reply=[True, None], changes={key: new})
+
+
+MODELLED: Final[dict[Command[...], Callable[..., Effect]]] = {
+    Maps.put: _put,
+    Maps.insert: _insert,
+    Maps.setdefault: _setdefault,
+    Maps.delete: _delete,
+    Maps.pop: _pop,
+    Maps.popitem: _popitem,
+    Maps.update: _update,
+    Maps.clear: _clear,
+    Maps.compare_and_set: _compare_and_set,
+}
+"""The commands whose replies the model checks, each with the function that computes its effect."""
+
+EXEMPT: Final[dict[Command[...], str]] = {
+    Maps.put_expiring: (
+        "The model has no clock, so it only follows the keys that have no ttl and end with their session. "
+        "`workloads/expiring_keys.py` checks when keys expire."
+    ),
+    Maps.tidy: "It only removes old history and expired keys, and the model follows neither.",
+    Maps.add: "`workloads/atomic_counters.py` checks its sums, on a key that no modelled command uses.",
+    Maps.keep_history: "It changes no key. `workloads/map_history.py` checks the history that remains.",
+    Maps.limit_history: "It changes no key. `workloads/map_history.py` checks the history that remains.",
+}
+"""The commands whose replies the model does not check, each with the reason."""
 
 
 class MapModel:
@@ -34,60 +122,52 @@ class MapModel:
     def __init__(self, marks: Marks) -> None:
         self._marks = marks
         self.revision = 0  # log index of the last applied command
-        self._maps: dict[bytes, dict[bytes, tuple[bytes, int]]] = {}  # map -> key -> value, mod revision
+        self._maps: dict[bytes, dict[bytes, bytes]] = {}  # map -> key -> value
         self._past: dict[MapKey, list[tuple[int, bytes | None]]] = {}  # revisions and values, ascending
         self._revisions: dict[bytes, int] = {}  # map -> revision of its last change
         self._owners: dict[MapKey, int] = {}  # ephemeral key -> the session that owns it
 
-    def apply(self, index: int, args: Sequence[Any], results: list[Any]) -> None:
+    def apply(self, index: int, session: int, call: Sequence[Any], results: list[Any]) -> None:
         """
-        Update the model with a map command that succeeded on the real state machine.
+        Update the model with a command of `Maps` that succeeded on the real state machine.
+
+        Args:
+            call: The command's number, followed by its arguments.
+            results: The state machine's reply.
 
         Raises:
-            Violation: The state machine's reply, `results`, differs from the reply that the model expects.
+            Violation: The reply differs from the one that the model expects, or the model does not know the command.
         """
-        expected, changes = self._execute(index, args, results)
+        number, *arguments = call
+        command = COMMANDS[number]
+        if command in MODELLED:
+            self._check_and_apply(index, command, arguments, results)
+        elif command is Maps.put_expiring:
+            self._follow_ephemeral_key(index, session, arguments)
+        elif command not in EXEMPT:
+            raise Violation(
+                "map model",
+                f"entry {index} is a {command.name}, which the model does not know: "
+                "add it to MODELLED (or, with a reason, EXEMPT) in tests/simulation/checks/map_model.py",
+            )
+
+    def _check_and_apply(self, index: int, command: Command[...], arguments: list[Any], results: list[Any]) -> None:
+        name, *other_arguments = arguments
+        content = self._maps.get(name, {})
+        effect = MODELLED[command](content, *other_arguments)
+        expected = "a refusal" if effect.reply is None else [*effect.reply, index]
         if results != expected:
             raise Violation(
-                "map reply",
-                f"entry {index} ({COMMANDS[args[0]].name} of {args[1]!r}) answers {results}, expected {expected}",
+                "map reply", f"entry {index} ({command.name} of {name!r}) answers {results}, expected {expected}"
             )
-        self.change(index, {(args[1], key): value for key, value in changes.items()})
+        self.change(index, {(name, key): value for key, value in effect.changes.items()})
 
-    def _execute(
-        self, index: int, args: Sequence[Any], results: list[Any]
-    ) -> tuple[list[Any], dict[bytes, bytes | None]]:
-        """Return the reply that a command should produce and the changes that it should make to the map."""
-        opcode, name, *rest = args
-        content = self._maps.get(name, {})
-        if opcode == Maps.clear.number:
-            return [len(content), index], dict.fromkeys(content)
-        if opcode == Maps.update.number:
-            return [index], rest[0]
-        if opcode == Maps.popitem.number and not content:
-            return [None, None, index], {}
-        key = min(content) if opcode == Maps.popitem.number else rest[0]
-        value = content.get(key, (None, 0))[0]
-        if opcode == Maps.popitem.number:
-            return [key, value, index], {key: None}
-        if opcode == Maps.delete.number:
-            return [value is not None, index], {key: None}
-        if opcode == Maps.pop.number:
-            return [value, index], {key: None}
-        if opcode == Maps.setdefault.number:
-            return ([rest[1], True, index], {key: rest[1]}) if value is None else ([value, False, index], {})
-        if opcode == Maps.compare_and_set.number:
-            if value != rest[1]:
-                return [False, value, index], {}
-            return [True, None, index], {key: rest[2]}
-        if opcode == Maps.insert.number and value is not None:
-            return [], {}  # the insert should have been refused, so no successful reply matches
-        return [index], {key: rest[1]}
-
-    def put_ephemeral(self, index: int, session: int, place: MapKey, value: bytes) -> None:
-        """Set a key that is deleted when `session` ends."""
-        self.change(index, {place: value})
-        self._owners[place] = session
+    def _follow_ephemeral_key(self, index: int, session: int, arguments: list[Any]) -> None:
+        """Set the key of a `put_expiring` that has no ttl, so that it is deleted when `session` ends."""
+        name, key, value, ttl_ms, *_ = arguments
+        if ttl_ms is None:
+            self.change(index, {(name, key): value})
+            self._owners[name, key] = session
 
     def end_session(self, index: int, session: int) -> None:
         self.change(index, {place: None for place, owner in self._owners.items() if owner == session})
@@ -100,7 +180,7 @@ class MapModel:
             if value is not None:
                 if not content and name in self._revisions:
                     self._marks.hit("map_recreated")
-                content[key] = (value, index)
+                content[key] = value
             elif content.pop(key, None) is None:
                 continue
             elif not content:
@@ -116,32 +196,52 @@ class MapModel:
         keys outside the range have changed. In such cases the model defers to `answered`, which is the index that the
         real state machine returned.
         """
-        for place, (kind, name, *rest) in enumerate(conditions):
-            content = self._maps.get(name, {})
-            if kind == Maps.range_is_at.number:
-                since, start, stop = rest
-                # The state machine is allowed to reject a range condition even if only keys outside the range have
-                # changed.
-                holds = self._revisions.get(name, 0) <= since or (
-                    place != answered
-                    and not any(
-                        changes[-1][0] > since
-                        for (map_name, key), changes in self._past.items()
-                        if map_name == name and start <= key and (stop is None or key < stop)
-                    )
-                )
-            elif kind == Streams.has_receipt.number:
-                holds = place != answered  # streams are not in this model
-            else:
-                value, revision = content.get(rest[0], (None, 0))
-                holds = (revision if kind == 0 else value) == rest[1]
-            if not holds:
-                return place
+        for position, (number, name, *arguments) in enumerate(conditions):
+            if not self._holds(number, name, arguments, has_failed=position == answered):
+                return position
         return -1
+
+    def _holds(self, number: int, name: bytes, arguments: list[Any], *, has_failed: bool) -> bool:
+        """Return whether a condition holds. `has_failed` is true if the real state machine says that it does not."""
+        condition = CONDITIONS[number]
+        if condition is Maps.key_is_at:
+            key, revision = arguments
+            return bool(self._mod_revision(name, key) == revision)
+        if condition is Maps.key_equals:
+            key, value = arguments
+            return bool(self.value(name, key) == value)
+        if condition is Maps.range_is_at:
+            since, start, stop = arguments
+            if self._revisions.get(name, 0) <= since:
+                return True
+            return not has_failed and not self._has_range_changed(name, (start, stop), since)
+        if condition is Streams.has_receipt:
+            return not has_failed  # streams are not in this model
+        raise Violation(
+            "map model",
+            f"the model does not know the condition {condition.name}: "
+            "add it to MapModel._holds in tests/simulation/checks/map_model.py",
+        )
+
+    def _mod_revision(self, name: bytes, key: bytes) -> int:
+        """Return the revision at which a key was last written, or 0 if it does not exist."""
+        if self.value(name, key) is None:
+            return 0
+        revision, _value = self._past[name, key][-1]
+        return revision
+
+    def _has_range_changed(self, name: bytes, span: Span, since: int) -> bool:
+        start, stop = span
+        for (map_name, key), past in self._past.items():
+            if map_name == name and start <= key and (stop is None or key < stop):
+                revision, _value = past[-1]
+                if revision > since:
+                    return True
+        return False
 
     def value(self, name: bytes, key: bytes) -> bytes | None:
         """Return the current value of a key, or None if it does not exist."""
-        return self._maps.get(name, {}).get(key, (None,))[0]
+        return self._maps.get(name, {}).get(key)
 
     def changes(
         self, name: bytes, span: Span, since: int, up_to: int

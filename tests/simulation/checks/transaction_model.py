@@ -8,7 +8,7 @@ cluster, the model never forgets an outcome.
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any
 
 from coordlib.errors import CoordError
 from coordlib.machine import commands
@@ -22,12 +22,10 @@ from coordlib.raft.messages import Entry
 from coordlib.testing.simulation.violation import Violation
 from coordlib.txn.gtid import mint_ms_of
 from tests.simulation.checks.log_model import Observed, parts_of
-from tests.simulation.checks.map_model import MAP_COMMANDS, MapModel
+from tests.simulation.checks.map_model import MapModel
 from tests.simulation.checks.marks import Marks
 
 __all__ = ["Decision", "TransactionModel"]
-
-_TX_COMMANDS: Final = range(Transactions.decide.number, Transactions.skip.number + 1)
 
 
 class Decision:
@@ -86,41 +84,55 @@ class TransactionModel:
         if not commands.is_success(applied.reply):
             return  # a refused command has no effect
         args = parts_of(operation)
-        opcode, index = args[0], entry.index
-        if opcode == Transactions.catch_up.number and args[1] > self.now_ms:
-            self._offset_ms += args[1] - self.now_ms
-            self.now_ms = args[1]
-        is_ephemeral = opcode == Maps.put_expiring.number and args[4] is None  # the model has no keys with a ttl
-        if opcode not in _TX_COMMANDS and opcode not in MAP_COMMANDS and not is_ephemeral:
+        index = entry.index
+        command = commands.COMMANDS[args[0]]
+        if command.kind not in (Maps, Transactions):
+            return
+        if command is Transactions.catch_up:
+            self._catch_up(time_ms=args[1])
             return
         if session and (session, sequence) in self._seen:
-            if opcode == Transactions.decide.number:
+            if command is Transactions.decide:
                 self._marks.hit("tx_decide_repeated")  # a duplicate entry, which was not executed
             return
         self._seen.add((session, sequence))
         results = commands.decode_reply(applied.reply)
-        if opcode in MAP_COMMANDS:
-            self.contents.apply(index, args, results)
-        elif is_ephemeral:
-            self.contents.put_ephemeral(index, session, (args[1], args[2]), args[3])
-        elif opcode == Transactions.decide.number:
+        if command.kind is Maps:
+            self.contents.apply(index, session, args, results)
+        elif command is Transactions.decide:
             self._check_decide(index, args, results, holders)
-        elif opcode == Transactions.resolve.number:
+        elif command is Transactions.resolve:
             self._check_resolve(index, args[1], results)
-        elif opcode == Transactions.forget.number:
+        elif command is Transactions.forget:
             count = sum([self._forget(gtid, branch) for gtid, branch in args[1]])
             if results != [count]:
                 raise Violation(
                     "pending branch", f"entry {index} forgets {results[0]} branches, but {count} were pending"
                 )
-        elif opcode == Transactions.skip.number:
+        elif command is Transactions.skip:
             self._marks.hit("tx_skipped")
             self._skipped_ms = max(self._skipped_ms, args[1])
             if results[0] < self._skipped_ms:
                 raise Violation("horizon", f"entry {index} skips to {args[1]}, but the reply is {results}")
-        elif args[3]:
+        elif command is Transactions.heuristic:
+            self._check_heuristic(index, args, results)
+        elif command is not Transactions.pin:  # a pin only affects locks, which `LogModel` checks
+            raise Violation(
+                "transaction model",
+                f"entry {index} is a {command.name}, which the model does not know: "
+                "add it to TransactionModel.apply in tests/simulation/checks/transaction_model.py",
+            )
+
+    def _catch_up(self, time_ms: int) -> None:
+        if time_ms > self.now_ms:
+            self._offset_ms += time_ms - self.now_ms
+            self.now_ms = time_ms
+
+    def _check_heuristic(self, index: int, args: list[Any], results: list[Any]) -> None:
+        _, gtid, branch, outcome, _person = args
+        if outcome:
             self._marks.hit("tx_heuristic_recorded")
-            if results != [self._forget(args[1], args[2])]:
+            if results != [self._forget(gtid, branch)]:
                 raise Violation("pending branch", f"entry {index} reports a pending branch: {results}")
 
     def _forget(self, gtid: bytes, branch: bytes) -> bool:
