@@ -62,38 +62,40 @@ def test_get_many_reads_more_than_fits_in_one_request(cluster: coordlib.Cluster,
 def test_a_map_behaves_like_a_dict(cluster: coordlib.Cluster) -> None:
     rng = random.Random(1)
     ours, model = cluster.map("m"), dict[Any, Any]()
+    operations = ["write", "write", "read", "get", "delete", "pop", "pop with a default", "setdefault", "update"]
+    operations += ["contains", "len", "popitem", "clear", "iterate"]
     for _ in range(1000):
         key, value = rng.choice(KEYS), rng.choice(VALUES)
-        kind = rng.randrange(14)
-        if kind <= 1:
+        operation = rng.choice(operations)
+        if operation == "write":
             ours[key] = model[key] = value
-        elif kind == 2:
+        elif operation == "read":
             assert outcome(lambda: ours[key]) == outcome(lambda: model[key])  # noqa: B023  # the lambda is called immediately
-        elif kind == 3:
+        elif operation == "get":
             assert ours.get(key, "none") == model.get(key, "none")
-        elif kind == 4:
+        elif operation == "delete":
             assert outcome(lambda: ours.__delitem__(key)) == outcome(lambda: model.__delitem__(key))  # noqa: B023
-        elif kind == 5:
+        elif operation == "pop":
             assert outcome(lambda: ours.pop(key)) == outcome(lambda: model.pop(key))  # noqa: B023
-        elif kind == 6:
+        elif operation == "pop with a default":
             assert ours.pop(key, "none") == model.pop(key, "none")
-        elif kind == 7:
+        elif operation == "setdefault":
             assert ours.setdefault(key, value) == model.setdefault(key, value)
-        elif kind == 8:
+        elif operation == "update":
             pairs = {rng.choice(KEYS): rng.choice(VALUES) for _ in range(3)}
             ours.update(pairs)
             model.update(pairs)
-        elif kind == 9:
+        elif operation == "contains":
             assert (key in ours) is (key in model)
-        elif kind == 10:
+        elif operation == "len":
             assert len(ours) == len(model)
-        elif kind == 11 and model and rng.random() < 0.3:
+        elif operation == "popitem" and model and rng.random() < 0.3:
             found, its_value = ours.popitem()
             assert model.pop(found) == its_value
-        elif kind == 12 and rng.random() < 0.1:
+        elif operation == "clear" and rng.random() < 0.1:
             ours.clear()
             model.clear()
-        elif kind == 13:
+        elif operation == "iterate":
             assert ours.snapshot() == model
             assert dict(ours.items()) == model
             assert set(ours) == set(ours.keys()) == set(model)

@@ -45,24 +45,29 @@ def test_random_commands_agree_with_the_model_and_with_snapshots(seed: int, monk
     monkeypatch.setattr(_LockTable, "KEYS_MAX", 2)  # so that the locks of a multilock are in different leaves
     rng, driver, names = random.Random(seed), ModelCheckedDriver(), [b"a", b"b", b"c", b"d"]
     sessions = [driver.open() for _ in range(4)]
+    weights = {"try to claim": 1, "claim": 5, "acquire": 2, "release": 9, "break": 1, "tidy": 1, "expire": 1}
+    actions = [action for action, weight in weights.items() for _ in range(weight)]
 
     def step() -> None:
         driver.now_ms += 1
-        session, what, claims = rng.choice(sessions), rng.randrange(20), driver.model.locks.claims
-        if what < 6 or not claims:
+        session = rng.choice(sessions)
+        action = rng.choice(actions)
+        claims = driver.model.locks.claims
+        if action in ("try to claim", "claim") or not claims:
             permits = rng.choice([1, 1, 2, 3, SHARED, SHARED])
             some = rng.sample(names, rng.choice((1, 1, 2)))
-            driver.run(session, Locks.claim.encode(some, what > 0, permits, rng.choice((0, 9))))
+            should_wait = action != "try to claim"
+            driver.run(session, Locks.claim.encode(some, should_wait, permits, rng.choice((0, 9))))
             return
         claim = rng.choice(claims)
         name = min(claim.names)
-        if what < 8:
+        if action == "acquire":
             driver.run(session, Locks.acquire.encode(name))
-        elif what < 17:
+        elif action == "release":
             driver.apply(claim.session, Locks.release.encode(name, claim.sequence))
-        elif what == 17:
+        elif action == "break":
             driver.run(session, rng.choice((Locks.revoke, Locks.seize)).encode(name))
-        elif what == 18:
+        elif action == "tidy":
             driver.run(0, Locks.tidy.encode())
         else:
             driver.run(0, Sessions.expire.encode([session]))

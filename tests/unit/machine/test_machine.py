@@ -296,13 +296,13 @@ def garbage(rng: random.Random) -> bytes:
     """Return the bytes of an operation with up to three random defects."""
     operation = bytearray(rng.choice(sorted(COMMANDS.values())))
     for _ in range(rng.randrange(1, 4)):
-        kind = rng.randrange(4)
+        defect = rng.choice(("truncate", "replace a byte", "insert bytes", "delete a byte"))
         place = rng.randrange(len(operation)) if operation else 0
-        if kind == 0:
+        if defect == "truncate":
             del operation[place:]
-        elif kind == 1 and operation:
+        elif defect == "replace a byte" and operation:
             operation[place] = rng.randrange(256)
-        elif kind == 2:
+        elif defect == "insert bytes":
             operation[place:place] = rng.randbytes(rng.randrange(1, 4))
         elif operation:
             del operation[place]

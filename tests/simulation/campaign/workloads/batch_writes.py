@@ -97,11 +97,12 @@ class BatchWrites(Service):
         group = self._maps.pick(stream)
         wanted: KeyRange[str] = {}
         keys = self._keys
-        way, place = stream.randrange(3), stream.randint(1, len(keys) - 1)
-        if way == 1:
+        extent = stream.choice(("all keys", "up to a key", "two keys"))
+        place = stream.randint(1, len(keys) - 1)
+        if extent == "up to a key":
             wanted = {"prefix": "k", "stop": keys[place]}
             keys = keys[:place]
-        elif way == 2:
+        elif extent == "two keys":
             wanted = {"start": keys[place - 1], "limit": 2}
             keys = keys[place - 1 : place + 1]
 

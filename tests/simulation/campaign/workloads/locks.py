@@ -162,7 +162,7 @@ class Locks(Service):
         env, grant = self.env, task.result
         token = grant.token
         task.record_result({"ok": True, "token": token})
-        hold = Hold(task.worker, task.client, grant, stream.randrange(4))
+        hold = Hold(task.worker, task.client, grant, uses=stream.randrange(4))
         self._check_token(token, floor, str(hold), task)
         if self._withdrawals:
             self._check_withdrawals()
