@@ -31,6 +31,19 @@ RESTORE_STEP_MS: Final = 200
 EARLY_WIPE_SHARE: Final = 0.3
 """The probability, per step, that a removed member's disk is wiped before the member learns of its removal."""
 
+# The probabilities that shape a random change.
+OFFER_SHARE: Final = 0.8  # that a machine outside the cluster is among those to be added
+LEADER_SHARE: Final = 0.3  # that the change is aimed at the leader, instead of a random member
+LEARNER_SHARE: Final = 0.2  # that machines are added as learners
+
+# One random number chooses the kind of change: the first whose threshold it is below, or otherwise a promotion.
+ADD_BELOW: Final = 0.6  # if there is a machine to add
+REMOVE_BELOW: Final = 0.3
+REPLACE_BELOW: Final = 0.7
+
+DO_NOT_WAIT: Final = 0
+"""The timeout with which an operation returns as soon as the cluster has recorded the change."""
+
 
 class Operator:
     """
@@ -48,10 +61,10 @@ class Operator:
         self.is_done = False
         self._world = world
         self._marks = marks
-        self._chance = world.choices.stream("operator")
+        self._stream = world.choices.stream("operator")
         self._is_restoring = False
         self._operations: list[RunningOperation] = []
-        self._newest = Membership("", {})
+        self._membership = Membership("", {})  # the newest that any machine has seen
         self._wiped_disks: set[bytes] = set()
 
     @property
@@ -66,76 +79,110 @@ class Operator:
         for _ in range(min(SPARES_MAX, MACHINES_MIN - len(world.members))):
             name = f"n{len(world.members) + 1}"
             world.members[name] = f"memory://{name}"
-            self._new_disk(name)
+            self._install_empty_disk(name)
             world.start_member(name)
-        world.after(self._chance.randint(1, STEP_MS_MAX), self._step)
+        world.after(self._stream.randint(1, STEP_MS_MAX), self._step)
 
     def restore(self) -> None:
+        """Stop making random changes, and start making every machine a voter."""
         self._is_restoring = True
 
     def _step(self) -> None:
-        world, chance = self._world, self._chance
-        machines = [world.member(name) for name in world.members]
-        self._newest = max(
-            (self._newest, *(machine.kernel.membership for machine in machines)),
-            key=lambda known: (known.version, bool(known.cluster_uuid)),
-        )
+        machines = [self._world.member(name) for name in self._world.members]
+        known = [self._membership, *(machine.kernel.membership for machine in machines)]
+        self._membership = max(known, key=lambda membership: (membership.version, bool(membership.cluster_uuid)))
         for machine in machines:
-            self._recycle(machine)
-        self._operations = [one for one in self._operations if one.process.is_up and not one.is_done]
-        callers = [p for p in world.up_clients if not p.is_paused and p.kernel.has_usable_leader]
-        if callers and not (self._is_restoring and self._operations):
-            caller = chance.choice(callers)
-            change = self._restore_gen if self._is_restoring else self._random_change
-            self._operations.append(caller.start_operation(change(_MembersBase(caller))))
+            self._wipe_if_removed(machine)
+        self._start_change()
         if not self.is_done:
-            world.after(RESTORE_STEP_MS if self._is_restoring else chance.randint(1, STEP_MS_MAX), self._step)
+            delay_ms = RESTORE_STEP_MS if self._is_restoring else self._stream.randint(1, STEP_MS_MAX)
+            self._world.after(delay_ms, self._step)
 
-    def _recycle(self, machine: MemberProcess) -> None:
+    # -- disks -------------------------------------------------------------------------------------------------------
+
+    def _wipe_if_removed(self, machine: MemberProcess) -> None:
         """Give a machine an empty disk if its member has been removed or replaced."""
-        world, name = self._world, machine.name
-        if machine.fs is not world.disks[name]:
+        if machine.fs is not self._world.disks[machine.name]:
             return  # the machine has not restarted with its new disk yet
-        identity, record = machine.kernel.peers.disk.identity, self._newest.records.get(name)
+        identity = machine.kernel.peers.disk.identity
+        record = self._membership.records.get(machine.name)
         is_removed = record is None or (record.since > 0 and record.disk_id != identity.disk_id)
         if isinstance(machine.fatal, MemberRemoved):
             if not is_removed and record is not None and record.role == VOTER:
-                raise Violation("member stopped", f"{name} is a voter, but says: {machine.fatal}")
+                raise Violation("member stopped", f"{machine.name} is a voter, but says: {machine.fatal}")
             self._marks.hit("removed_member_told")
-        else:
-            is_left_alone = machine.is_up and (self._is_restoring or self._chance.random() >= EARLY_WIPE_SHARE)
-            if is_left_alone or not (is_removed and identity.cluster_uuid):
-                return
-        machine.kill()
-        self._new_disk(name)
-        self._wiped_disks.add(identity.disk_id)
-        world.tolerated = (MemberRemoved, StartError)
+            self._wipe(machine)
+            return
+        if machine.is_up and (self._is_restoring or self._stream.random() >= EARLY_WIPE_SHARE):
+            return  # let the member learn of its removal first
+        has_joined = bool(identity.cluster_uuid)
+        if is_removed and has_joined:
+            self._wipe(machine)
 
-    def _new_disk(self, name: str) -> None:
-        world = self._world
-        world.disks[name] = SimulatedFileSystem()
-        world.observer.new_disk(name)
+    def _wipe(self, machine: MemberProcess) -> None:
+        self._wiped_disks.add(machine.kernel.peers.disk.identity.disk_id)
+        machine.kill()
+        self._install_empty_disk(machine.name)
+        self._world.tolerated = (MemberRemoved, StartError)
+
+    def _install_empty_disk(self, name: str) -> None:
+        self._world.disks[name] = SimulatedFileSystem()
+        self._world.observer.new_disk(name)
+
+    # -- changes -----------------------------------------------------------------------------------------------------
+
+    def _start_change(self) -> None:
+        """Start a change from a random client. Random changes may overlap, but those that restore voters may not."""
+        self._operations = [each for each in self._operations if each.process.is_up and not each.is_done]
+        if self._is_restoring and self._operations:
+            return
+        callers = [
+            client for client in self._world.up_clients if not client.is_paused and client.kernel.has_usable_leader
+        ]
+        if not callers:
+            return
+        caller = self._stream.choice(callers)
+        members = _MembersBase(caller)
+        change = self._restore_gen(members) if self._is_restoring else self._random_change(members)
+        self._operations.append(caller.start_operation(change))
 
     def _random_change(self, members: _MembersBase) -> OpGen[None]:
-        world, chance, names = self._world, self._chance, list(self._newest.records)
-        outside = {name: at for name, at in world.members.items() if name not in names and chance.random() < 0.8}
-        leader, drawn = world.leader, chance.random()
-        one = leader.name if leader is not None and chance.random() < 0.3 else chance.choice(names)
-        if outside and drawn < 0.6:
-            removed = chance.choice(([], [], [chance.choice(names)], names))
-            return members._change_gen(outside, removed, chance.random() < 0.2, 0)
-        if drawn < 0.3:
-            return members._change_gen(None, sorted({one, chance.choice(names)}), False, 0)
-        return members._replace_gen(one, None, 0) if drawn < 0.7 else members._promote_gen(one, 0)
+        """Return an operation that adds, removes, replaces or promotes members. The cluster may well refuse it."""
+        stream = self._stream
+        names = list(self._membership.records)
+        outsiders = {name: endpoint for name, endpoint in self._world.members.items() if name not in names}
+        to_add = {name: endpoint for name, endpoint in outsiders.items() if stream.random() < OFFER_SHARE}
+        drawn = stream.random()
+        target = self._choose_target(names)
+        if to_add and drawn < ADD_BELOW:
+            # The same change may also remove one of the current members, or all of them.
+            one_member = [stream.choice(names)]
+            to_remove = stream.choice(([], [], one_member, names))
+            as_learners = stream.random() < LEARNER_SHARE
+            return members._change_gen(add=to_add, remove=to_remove, learner=as_learners, timeout=DO_NOT_WAIT)
+        if drawn < REMOVE_BELOW:
+            to_remove = sorted({target, stream.choice(names)})
+            return members._change_gen(add=None, remove=to_remove, learner=False, timeout=DO_NOT_WAIT)
+        if drawn < REPLACE_BELOW:
+            return members._replace_gen(target, endpoint=None, timeout=DO_NOT_WAIT)
+        return members._promote_gen(target, timeout=DO_NOT_WAIT)
+
+    def _choose_target(self, names: list[str]) -> str:
+        leader = self._world.leader
+        if leader is not None and self._stream.random() < LEADER_SHARE:
+            return leader.name
+        return self._stream.choice(names)
 
     def _restore_gen(self, members: _MembersBase) -> OpGen[None]:
-        world = self._world
-        states = {member.name: member.state for member in (yield from members._list_gen())}
-        for name, endpoint in world.members.items():
+        """Bring each machine one step closer to being a voter, and set `is_done` if all of them already are."""
+        listed = yield from members._list_gen()
+        states = {member.name: member.state for member in listed}
+        for name, endpoint in self._world.members.items():
             if name not in states:
-                yield from members._change_gen({name: endpoint}, (), False, 0)
+                yield from members._change_gen(add={name: endpoint}, remove=(), learner=False, timeout=DO_NOT_WAIT)
             elif states[name] == "learner":
-                yield from members._promote_gen(name, 0)
-            elif states[name] == "joining" and self._newest.disks.get(name) in self._wiped_disks:
-                yield from members._replace_gen(name, None, 0)
-        self.is_done |= all(states.get(name) == VOTER for name in world.members)
+                yield from members._promote_gen(name, timeout=DO_NOT_WAIT)
+            elif states[name] == "joining" and self._membership.disks.get(name) in self._wiped_disks:
+                yield from members._replace_gen(name, endpoint=None, timeout=DO_NOT_WAIT)
+        if all(states.get(name) == VOTER for name in self._world.members):
+            self.is_done = True
