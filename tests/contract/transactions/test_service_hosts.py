@@ -8,7 +8,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import Any
+from datetime import timedelta
+from typing import Any, NamedTuple
 from unittest.mock import Mock
 
 import pytest
@@ -38,8 +39,9 @@ def connect(request: pytest.FixtureRequest) -> Iterator[Connect]:
     clients: list[coordlib.Cluster] = []
 
     def make() -> coordlib.Cluster:
-        clients.append(coordlib.connect(endpoint, cluster="shop", secret=SECRET, transport="memory"))
-        return clients[-1]
+        client = coordlib.connect(endpoint, cluster="shop", secret=SECRET, transport="memory")
+        clients.append(client)
+        return client
 
     with coordlib.Cluster("shop", node="n1", members={"n1": endpoint}, secret=SECRET, transport="memory"):
         yield make
@@ -54,6 +56,77 @@ def host_who_service(cluster: coordlib.Cluster, name: str) -> coordlib.Cluster:
     return cluster
 
 
+def host_stock_service(cluster: coordlib.Cluster) -> list[int]:
+    """Host a service called "stock", and return the list in which its `take(amount)` method records each amount."""
+    taken: list[int] = []
+    cluster.participant("stock")(service_of(take=taken.append))
+    cluster.host_services()
+    return taken
+
+
+# -- access to a host's internals
+#
+# The public API can neither lose or damage a message, nor show that a host has begun to close. The tests use these
+# helpers to cause such a situation or to wait for it, and then check what the caller sees.
+
+
+class Answer(NamedTuple):
+    """What the caller's node is told about a message that it has sent to a service."""
+
+    status: CallStatus
+    body: bytes = b""
+
+
+LOST = Answer(CallStatus.UNKNOWN)
+UNREACHABLE = Answer(CallStatus.UNREACHABLE)
+BUSY = Answer(CallStatus.OK, ServiceReply(Status.BUSY).encode())
+
+
+def internals_of(host: coordlib.Cluster) -> Host:
+    """Return the component that runs the services of `host`."""
+    return host._node.component(Host)
+
+
+def wait_until_closing(host: coordlib.Cluster) -> None:
+    until(lambda: host._node.activities.is_closing)
+
+
+class FaultyInbox:
+    """Injects faults into the messages that arrive for the services of `host`, which must already be hosting them."""
+
+    def __init__(self, host: coordlib.Cluster) -> None:
+        self.pending_answers: list[Answer] = []
+        self._host = host
+        self._driver = host._node.driver
+        self._deliver = internals_of(host)._dispatch
+
+    def answer_instead(self, *answers: Answer, verb: Verb | None = None) -> None:
+        """Give these answers to the next messages, which never reach the service. `verb` selects only one kind."""
+        self.pending_answers = list(answers)
+
+        def receive(inbound: InboundCall) -> None:
+            is_selected = verb is None or decode_service_call(inbound.body).verb == verb
+            if is_selected and self.pending_answers:
+                answer = self.pending_answers.pop(0)
+                self._driver.answer(inbound, answer.status, answer.body)
+            else:
+                self._deliver(inbound)
+
+        self._driver.set_call_handler(receive)
+
+    def damage(self, **fields: Any) -> None:
+        """Replace these fields of every `InboundCall`, until `repair` is called."""
+        self._driver.set_call_handler(lambda inbound: self._deliver(inbound._replace(**fields)))
+
+    def repair(self) -> None:
+        self._driver.set_call_handler(self._deliver)
+
+    def cut_off(self) -> None:
+        """Make the services unreachable."""
+        self._driver.set_call_handler(None)
+        self._host.stats()  # waits for the node thread
+
+
 # -- errors
 
 
@@ -66,19 +139,20 @@ def test_an_error_of_the_hosts_cluster_object_is_not_raised_in_the_caller(
     The caller gets `CallLost` instead, or `TransactionAborted` if it is in a transaction.
     """
 
-    def answer(*_: object) -> bytes:
-        for record in records:
-            record.expires_ms = 0  # otherwise the caller would retry until the deadline
+    open_transactions: list[Any] = []
+
+    def fail(*_: object) -> bytes:
+        for transaction in open_transactions:
+            transaction._scope.work.expires_ms = 0  # otherwise the caller would retry until the deadline
         raise coordlib.ClusterClosed("the cluster object was closed")
 
     host_who_service(connect(), "a")
-    records: list[Any] = []
-    monkeypatch.setattr(Host, "_execute", answer)
+    monkeypatch.setattr(Host, "_execute", fail)
     caller = connect()
     with pytest.raises(coordlib.CallLost):
         caller.service("who").name()
     with pytest.raises(TransactionAborted), caller.transaction(timeout=60) as tx:
-        records.append(tx._scope.work)
+        open_transactions.append(tx)
         caller.service("who").name()
 
 
@@ -86,41 +160,35 @@ def test_an_error_of_the_hosts_cluster_object_is_not_raised_in_the_caller(
 def test_a_caught_service_unreachable_aborts_once_a_host_has_been_reached(
     connect: Connect, monkeypatch: pytest.MonkeyPatch, problem: str
 ) -> None:
-    host, caller = host_who_service(connect(), "a"), connect()
+    host = host_who_service(connect(), "a")
+    caller = connect()
     with pytest.raises(TransactionAborted, match=r"who\.name.*\(doomed\)"), caller.transaction():
         if problem == "refuses":
             monkeypatch.setattr("coordlib.txn.service_branches.LIVE_MAX", 0)
         else:
             caller.service("who").name()
-            host._node.driver.set_call_handler(None)
-            host.stats()  # waits for the node thread
+            FaultyInbox(host).cut_off()
         with pytest.raises(ServiceUnreachable):
             caller.service("who").name()
 
 
 @pytest.mark.parametrize("verb", [Verb.PREPARE, Verb.ABORT])
 def test_a_lost_message_of_the_commit_protocol_is_sent_again(connect: Connect, verb: Verb) -> None:
-    host, caller = connect(), connect()
+    host = connect()
+    caller = connect()
     rows = host.resource(Store("rows"))
     host.participant("stock")(service_of(take=lambda: host.current_transaction().enlist(rows).append("taken")))
     host.host_services()
-    driver, to_lose = host._node.driver, [verb]
-
-    def lose_once(inbound: InboundCall) -> None:
-        if decode_service_call(inbound.body).verb in to_lose:
-            to_lose.clear()
-            driver.answer(inbound, CallStatus.UNKNOWN, b"")
-        else:
-            host._node.component(Host)._dispatch(inbound)
-
-    driver.set_call_handler(lose_once)
+    inbox = FaultyInbox(host)
+    inbox.answer_instead(LOST, verb=verb)
     with suppress(KeyError), caller.transaction(timeout=300):
         caller.service("stock").take()
         caller.map("orders")["o-1"] = "placed"
         if verb is Verb.ABORT:
             raise KeyError
-    until(lambda: rows.log == (["rollback"] if verb is Verb.ABORT else ["prepare", "commit"]))
-    assert not to_lose
+    expected_steps = ["rollback"] if verb is Verb.ABORT else ["prepare", "commit"]
+    until(lambda: rows.log == expected_steps)
+    assert not inbox.pending_answers
 
 
 # -- conflicts
@@ -137,16 +205,19 @@ class ContendedStore(Store):
 
 @pytest.mark.parametrize("moment", ["call", "ignored", "prepare", "one-phase"])
 def test_a_conflict_in_a_service_runs_the_transaction_again(connect: Connect, moment: str) -> None:
-    host, caller = connect(), connect()
+    """The conflict is raised by the service's method ("call", or "ignored" if the caller catches it), or by a vote."""
+    host = connect()
+    caller = connect()
     rows = host.resource(ContendedStore("rows"))
-    runs: list[None] = []
+    attempt = 0
 
     @host.participant("stock")
     class Stock:
         def take(self) -> None:
-            rows.at, rows.problem = moment if len(runs) == 1 else "", Deadlock()
+            rows.at = moment if attempt == 1 else ""
+            rows.problem = Deadlock()
             with host.transaction() as tx:
-                tx.enlist(rows).append(f"run {len(runs)}")
+                tx.enlist(rows).append(f"run {attempt}")
             if rows.at in ("call", "ignored"):
                 raise Deadlock
 
@@ -154,11 +225,15 @@ def test_a_conflict_in_a_service_runs_the_transaction_again(connect: Connect, mo
 
     @caller.transactional(timeout=30)
     def buy() -> None:
-        runs.append(None)
+        nonlocal attempt
+        attempt += 1
         if moment != "one-phase":
-            caller.map("orders")[len(runs)] = "placed"
-        with suppress(TransactionConflict if moment == "ignored" else KeyError):
+            caller.map("orders")[attempt] = "placed"
+        try:
             caller.service("stock").take()
+        except TransactionConflict:
+            if moment != "ignored":
+                raise
 
     host.start()
     buy()
@@ -186,30 +261,27 @@ def test_a_call_that_has_waited_too_long_for_a_thread_is_refused_without_running
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hosting, "WAIT_PERCENT", -1)  # so that any wait for a thread counts as too long
-    rows, runs = cluster.resource(Store("rows")), list[None]()
-    cluster.participant("stock")(service_of(take=lambda: runs.append(None)))
-    cluster.host_services()
+    rows = cluster.resource(Store("rows"))
+    taken = host_stock_service(cluster)
     with pytest.raises(coordlib.Overloaded, match="waited too long"):
-        cluster.service("stock").take()
-    assert not runs
+        cluster.service("stock").take(1)
+    assert taken == []
     with cluster.transaction(timeout=30) as tx:
         tx.enlist(rows)  # a transaction that has a branch bypasses the queue
-        cluster.service("stock").take()
-    assert len(runs) == 1
+        cluster.service("stock").take(2)
+    assert taken == [2]
 
 
 def test_a_host_with_too_many_unanswered_calls_refuses_a_call_without_running_it(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    runs = list[int]()
-    cluster.participant("stock")(service_of(take=runs.append))
-    cluster.host_services()
+    taken = host_stock_service(cluster)
     with monkeypatch.context() as patched:
         patched.setattr(hosting, "CALLS_MAX", 0)
         with pytest.raises(coordlib.Overloaded, match="unanswered calls"):
             cluster.service("stock").take(1)
     cluster.service("stock").take(2)
-    assert runs == [2]
+    assert taken == [2]
 
 
 def test_a_host_that_cannot_start_a_thread_refuses_a_call_without_running_it(
@@ -218,15 +290,15 @@ def test_a_host_that_cannot_start_a_thread_refuses_a_call_without_running_it(
     def fail(work: object) -> None:
         raise RuntimeError("can't start new thread")
 
-    host, caller, runs = connect(), connect(), list[int]()
-    host.participant("stock")(service_of(take=runs.append))
-    host.host_services()
+    host = connect()
+    caller = connect()
+    taken = host_stock_service(host)
     with monkeypatch.context() as patched:
-        patched.setattr(host._node.component(Host)._hosted["stock"].pool, "submit", fail)
+        patched.setattr(internals_of(host)._hosted["stock"].pool, "submit", fail)
         with pytest.raises(coordlib.Overloaded, match="cannot start a thread"):
             caller.service("stock").take(1)
     caller.service("stock").take(2)
-    assert runs == [2]
+    assert taken == [2]
 
 
 @pytest.mark.parametrize(
@@ -241,16 +313,16 @@ def test_a_host_that_cannot_start_a_thread_refuses_a_call_without_running_it(
 def test_a_host_refuses_an_invalid_call_and_serves_the_next_one(
     connect: Connect, damage: dict[str, Any], error: type[Exception], message: str
 ) -> None:
-    host, caller, runs = connect(), connect(), list[int]()
-    host.participant("stock")(service_of(take=runs.append))
-    host.host_services()
-    driver, dispatch = host._node.driver, host._node.component(Host)._dispatch
-    driver.set_call_handler(lambda inbound: dispatch(inbound._replace(**damage)))
+    host = connect()
+    caller = connect()
+    taken = host_stock_service(host)
+    inbox = FaultyInbox(host)
+    inbox.damage(**damage)
     with pytest.raises(error, match=message):
         caller.service("stock").take(1)
-    driver.set_call_handler(dispatch)
+    inbox.repair()
     caller.service("stock").take(2)
-    assert runs == [2]
+    assert taken == [2]
 
 
 def test_a_transaction_aborts_if_a_busy_host_becomes_unreachable(connect: Connect) -> None:
@@ -259,10 +331,9 @@ def test_a_transaction_aborts_if_a_busy_host_becomes_unreachable(connect: Connec
 
     If the host then becomes unreachable, the caller must not treat the call as undelivered.
     """
-    host, caller = host_who_service(connect(), "host"), connect()
-    driver, dispatch = host._node.driver, host._node.component(Host)._dispatch
-    answers = [(CallStatus.OK, ServiceReply(Status.BUSY).encode()), (CallStatus.UNREACHABLE, b"")]
-    driver.set_call_handler(lambda inbound: driver.answer(inbound, *answers.pop(0)) if answers else dispatch(inbound))
+    host = host_who_service(connect(), "host")
+    caller = connect()
+    FaultyInbox(host).answer_instead(BUSY, UNREACHABLE)
     with (
         pytest.raises(TransactionAborted, match=r"who\.name became unreachable"),
         caller.transaction(timeout=300),
@@ -282,7 +353,8 @@ def test_a_transaction_in_progress_does_not_wait_behind_new_calls(
     The new calls may be occupying all of the service's threads, waiting for a row that the transaction has locked.
     """
     monkeypatch.setattr(hosted_service, "THREADS", 1)
-    is_waiting, row_is_free = threading.Event(), threading.Event()
+    is_waiting = threading.Event()
+    row_is_free = threading.Event()
     rows = cluster.resource(Store("rows"))
 
     @cluster.participant("stock")
@@ -298,7 +370,10 @@ def test_a_transaction_in_progress_does_not_wait_behind_new_calls(
     stock = cluster.service("stock")
     with coordlib.independent(ThreadPoolExecutor(1)) as pool:
         with cluster.transaction(timeout=30) as tx:
-            stock.take() if begins_with == "the service" else tx.enlist(rows)
+            if begins_with == "the service":
+                stock.take()
+            else:
+                tx.enlist(rows)
             waiter = pool.submit(stock.wait_for_row)
             assert is_waiting.wait(30)
             stock.take()
@@ -311,14 +386,16 @@ def test_a_transaction_in_progress_does_not_wait_behind_new_calls(
 
 
 def test_a_host_that_closes_finishes_its_work_and_takes_no_more(connect: Connect) -> None:
-    old, caller = connect(), connect()
+    old = connect()
+    caller = connect()
     rows = old.resource(Store("rows"))
 
     @old.participant("who")
     class Who:
         def name(self) -> str:
             with old.transaction() as tx:
-                tx.enlist(rows).append(old.map("prices").get("pears", "free"))
+                connection = tx.enlist(rows)
+                connection.append(old.map("prices").get("pears", "free"))
             return "old"
 
     old.host_services()
@@ -327,7 +404,7 @@ def test_a_host_that_closes_finishes_its_work_and_takes_no_more(connect: Connect
         with caller.transaction(timeout=20):
             assert who.name() == "old"
             closed = pool.submit(old.close)
-            until(lambda: old._node.activities.is_closing)
+            wait_until_closing(old)
             host_who_service(connect(), "new")
             assert [pool.submit(who.name).result() for _ in range(2)] == ["new", "new"]
             assert who.name() == "old"
@@ -337,7 +414,8 @@ def test_a_host_that_closes_finishes_its_work_and_takes_no_more(connect: Connect
 
 
 def test_a_callee_that_closes_joins_only_the_transactions_that_it_is_already_part_of(connect: Connect) -> None:
-    caller, callee = connect(), connect()
+    caller = connect()
+    callee = connect()
 
     def serve(header: str) -> str:
         with callee.join_transaction(header, "order") as tx:
@@ -347,9 +425,11 @@ def test_a_callee_that_closes_joins_only_the_transactions_that_it_is_already_par
     def call() -> None:
         with caller.export_transaction("order") as exported:
             try:
-                exported.receive(str(Background(lambda: serve(exported.header)).result()))
+                vote = Background(lambda: serve(exported.header)).result()
             except coordlib.TransactionAborted as refusal:
                 exported.receive(refusal.vote)
+            else:
+                exported.receive(str(vote))
 
     with caller.transaction(timeout=60):
         call()
@@ -360,13 +440,14 @@ def test_a_callee_that_closes_joins_only_the_transactions_that_it_is_already_par
 
 
 def test_a_host_that_closes_answers_a_running_call(connect: Connect) -> None:
-    old, is_running = connect(), threading.Event()
+    old = connect()
+    is_running = threading.Event()
 
     @old.participant("prices")
     class Prices:
         def look_up(self) -> Any:
             is_running.set()
-            until(lambda: old._node.activities.is_closing)
+            wait_until_closing(old)
             return old.map("prices").get("pears", "free")
 
     old.host_services()
@@ -379,10 +460,17 @@ def test_a_host_that_closes_answers_a_running_call(connect: Connect) -> None:
 
 def test_a_call_waits_for_the_next_host(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     """A service can briefly have no host, because gunicorn stops its old workers before the new ones are ready."""
-    caller, is_waiting = connect(), threading.Event()
-    monkeypatch.setattr(service_calls, "backoff", lambda *_: is_waiting.set() or 0.01)  # type: ignore[func-returns-value]
+    caller = connect()
+    is_waiting = threading.Event()
+
+    def short_backoff(*_: object) -> float:
+        is_waiting.set()
+        return 0.01
+
+    monkeypatch.setattr(service_calls, "backoff", short_backoff)
+    ask_in_a_transaction = caller.transactional(timeout=30)(caller.service("who").name)
     with ThreadPoolExecutor(1) as pool:
-        name = pool.submit(caller.transactional(timeout=30)(caller.service("who").name))
+        name = pool.submit(ask_in_a_transaction)
         assert is_waiting.wait(30)
         host_who_service(connect(), "new")
         assert name.result() == "new"
@@ -410,7 +498,8 @@ def test_a_service_is_hosted_only_from_host_services_until_close(cluster: coordl
 
 def test_host_services_raises_the_error_of_one_service_and_hosts_the_others(connect: Connect) -> None:
     client = connect()
-    client.participant("journal")(service_of(prepare=bytes, restore=bytes, commit=bytes, abort=bytes))
+    needs_a_directory = service_of(prepare=bytes, restore=bytes, commit=bytes, abort=bytes)  # for its journal
+    client.participant("journal")(needs_a_directory)
     client.participant("who")(service_of(name=lambda: "other"))
     for _ in range(2):
         with pytest.raises(coordlib.ConfigError, match="directory"):
@@ -429,10 +518,10 @@ def test_close_without_a_timeout_waits_indefinitely_for_services(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old = host_who_service(connect(), "old")
-    limits: list[float] = []
-    monkeypatch.setattr(old._node.activities, "drain", lambda seconds, is_exiting: limits.append(seconds))
+    waits_seconds: list[float] = []
+    monkeypatch.setattr(old._node.activities, "drain", lambda seconds, is_exiting: waits_seconds.append(seconds))
     old.close(timeout=None)
-    assert limits[0] > 86400
+    assert waits_seconds[0] > timedelta(days=1).total_seconds()
 
 
 def test_a_failed_rollback_does_not_hide_the_error_that_caused_it(
@@ -454,7 +543,8 @@ def test_a_call_is_reported_as_lost_if_its_answer_cannot_be_sent(
     connect: Connect, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     host_who_service(connect(), "host")
-    monkeypatch.setattr(Host, "_execute", lambda *_: bytes(5 << 20))
+    too_large_to_send = bytes(5 * 1024 * 1024)
+    monkeypatch.setattr(Host, "_execute", lambda *_: too_large_to_send)
     with pytest.raises(coordlib.errors.CallLost):
         connect().service("who").name()
     assert "an answer could not be sent" in caplog.text
@@ -463,10 +553,9 @@ def test_a_call_is_reported_as_lost_if_its_answer_cannot_be_sent(
 def test_an_interruption_between_the_attempts_of_a_call_dooms_the_transaction(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    host, caller = host_who_service(connect(), "host"), connect()
-    driver, dispatch = host._node.driver, host._node.component(Host)._dispatch
-    answers = [(CallStatus.UNKNOWN, b"")]
-    driver.set_call_handler(lambda inbound: driver.answer(inbound, *answers.pop()) if answers else dispatch(inbound))
+    host = host_who_service(connect(), "host")
+    caller = connect()
+    FaultyInbox(host).answer_instead(LOST)
     monkeypatch.setattr(service_calls, "Pause", Mock(side_effect=KeyboardInterrupt))
     with pytest.raises(TransactionAborted, match="was given up"), caller.transaction(timeout=300):
         caller.map("orders")["o-1"] = "placed"
@@ -476,10 +565,12 @@ def test_an_interruption_between_the_attempts_of_a_call_dooms_the_transaction(
 
 
 def test_registering_again_outlasts_an_outage_but_not_the_cluster_object(connect: Connect) -> None:
-    host = host_who_service(connect(), "host")._node.component(Host)
+    """The test plays the part of the node: it receives each request, and makes that request fail."""
+    host = internals_of(host_who_service(connect(), "host"))
     registration = host._register_again_gen("who", host._session)
-    next(registration)
-    assert isinstance(registration.throw(coordlib.NoQuorum("no leader")), Pause)
-    next(registration)
+    next(registration)  # the first request
+    after_outage = registration.throw(coordlib.NoQuorum("no leader"))
+    assert isinstance(after_outage, Pause)
+    next(registration)  # the second request
     with pytest.raises(coordlib.errors.ClusterClosed):
         registration.throw(coordlib.errors.ClusterClosed("closed"))
