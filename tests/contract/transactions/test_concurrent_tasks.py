@@ -160,6 +160,9 @@ def test_a_wait_for_a_permit_that_another_thread_keeps_is_long_only_once() -> No
     """Each long wait takes half of the remaining time, so a few of them would use up the timeout."""
 
     def main(cluster: coordlib.Cluster) -> None:
+        outsider = cluster.semaphore("bank", 2)
+        runs = 0
+
         def call() -> None:
             with cluster.semaphore("bank", 2):
                 pass
@@ -175,8 +178,6 @@ def test_a_wait_for_a_permit_that_another_thread_keeps_is_long_only_once() -> No
             with cluster.semaphore("bank", 2):
                 Background(partial(context.run, call)).result()
 
-        runs = 0
-        outsider = cluster.semaphore("bank", 2)
         outsider.acquire()
         copy()
         assert runs == 25
