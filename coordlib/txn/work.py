@@ -92,9 +92,6 @@ class Work(ABC):
         self.is_exported = False  # callees may have branches that we are unaware of, so a one-phase commit is ruled out
         self._branch_count = 0  # the number of database branches that have been named
 
-        # Why `@transactional` must not run the function again, even if it was given `retries`, or "" if it may.
-        self.no_retry_reason = ""
-
         # -- locks
         self.advisory_locks = AdvisoryLocks()  # the session-level database locks that the application has used
         # Whether the cluster may have pinned locks for the transaction. If so, this process must report each finished

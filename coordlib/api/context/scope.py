@@ -97,7 +97,6 @@ class Scope:
         buffer: The transaction's reads and pending writes of the replicated state.
         revision: The revision of the replicated changes once they are committed, and 0 until then.
         may_run_again: Returns True if `@transactional` in this process would retry the code after a conflict.
-        outer: With `requires_new`, the enclosing transaction, whose retry would repeat this one too.
         is_async: True if the transaction belongs to an `AsyncCluster`, whose hooks may be coroutines.
         blocks_event_loop: True if the transaction was started by a plain `with` inside a coroutine.
         has_blocked_loop: True if the application has used a blocking database on the thread of an event loop.
@@ -119,7 +118,6 @@ class Scope:
         self.role = role
         self.revision = 0
         self.may_run_again: Callable[[], bool] = lambda: False
-        self.outer: Scope | None = None
         self._failures = failures
         self._weak_transaction: weakref.ref[object] | None = None
 
@@ -352,13 +350,6 @@ class Scope:
             origin = Origin(capture_variables()) if moment == "before_commit" else self.capture_origin()
         if not self.hooks.add(moment, PendingHook(hook, origin, in_thread)):
             self.check_active()  # raises, because another thread has just ended the transaction
-
-    def forbid_retry(self, reason: str) -> None:
-        """Make `@transactional` raise a conflict instead of repeating the caller, and give `reason` in a note."""
-        self.work.no_retry_reason = reason
-        self.buffer.forbid_restart()
-        if self.outer is not None:
-            self.outer.forbid_retry(reason)
 
     def defer(self, hook: Hook, *, message: str = "", is_self_contained: bool = False) -> bool:
         """

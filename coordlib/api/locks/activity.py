@@ -116,8 +116,10 @@ class LockActivity(Activity):
 
     @property
     def _has_other_tasks(self) -> bool:
-        """True if the leader may have a task besides the caller, which a `TaskGroup` would cancel after an error."""
-        tasks = [task for task in other_tasks() if task not in self._record.closing_tasks]
+        """True if another task is the leader's or has work in progress. After an error, a `TaskGroup` may cancel it."""
+        tasks = {task for task in other_tasks() if task not in self._record.closing_tasks}
+        if any(activity.is_running and activity.owner in tasks for activity in self._record):
+            return True
         if sys.version_info >= (3, 12):
             return any(self.is_entered_in(task.get_context()) for task in tasks)
         return any(task not in self._older_tasks for task in tasks)  # Python 3.11 does not reveal a task's context

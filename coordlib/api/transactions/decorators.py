@@ -259,10 +259,8 @@ class _Call:
         # A single conflict, such as a wait for a lock, has lasted until the deadline. `error` already explains that.
         if has_timed_out and self._node.clock() >= record.expires_ms:
             return False
-        if not self._locks.may_run_again(record):
-            if record.no_retry_reason:
-                error.add_note(f"@transactional did not retry, because {record.no_retry_reason}.")
-            elif self._decorator.retries is None:
+        if not self._locks.may_run_again(record):  # the retries are used up, or an ORM took part
+            if self._decorator.retries is None:
                 error.add_note(_NOT_RUN_AGAIN)
             return False
 

@@ -119,7 +119,6 @@ class TransactionInitiator:
         failures = _InitiatorFailures(self._coordinator, self.record)
         self.scope = Scope(node, self.record, buffer, ScopeRole.INITIATOR, failures, is_async=is_async)
         outer = deferring_scope() if options.requires_new else None
-        self.scope.outer = outer
         if outer is not None and outer.may_run_again():
             self.scope.may_run_again = lambda: True  # a retry of the outer function repeats this transaction too
         elif history is not None:

@@ -404,6 +404,36 @@ def test_a_leaders_watch_keeps_waiting_until_the_tasks_that_it_created_have_fini
     asyncio.run(main())
 
 
+@pytest.mark.parametrize("job", ["lock", "transaction"])
+def test_a_leaders_watch_keeps_waiting_while_an_unrelated_task_has_work_in_progress(job: str) -> None:
+    """Both tasks may belong to one `TaskGroup`."""
+
+    async def main() -> None:
+        has_begun = asyncio.Event()
+        may_finish = asyncio.Event()
+
+        async def work() -> None:
+            async with cluster.lock("a") if job == "lock" else cluster.transaction(timeout=60):
+                has_begun.set()
+                await may_finish.wait()
+
+        async with coordlib.AsyncCluster.local() as cluster:
+            worker = asyncio.create_task(work())
+            await has_begun.wait()
+            async with cluster.election("e"), cluster.map("settings").watch() as changes:
+                await cluster.close(timeout=60, wait=False)
+                await cluster.map("settings").put("a", 1)
+                try:
+                    assert (await anext(changes)).key == "a"
+                finally:
+                    may_finish.set()
+                await worker
+                with pytest.raises(ClusterClosed, match="this leader"):
+                    await anext(changes)
+
+    asyncio.run(main())
+
+
 def test_a_watch_in_a_task_group_does_not_cancel_the_leaders_own_job() -> None:
     async def main() -> None:
         async with (
