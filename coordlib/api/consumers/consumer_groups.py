@@ -16,7 +16,7 @@ from coordlib.api.consumers.group_state import ALL_PARTITIONS, WORKER_PREFIX, Cl
 from coordlib.api.consumers.group_worker import GroupWorker
 from coordlib.api.consumers.handlers import Handler, Handlers
 from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner
-from coordlib.api.context.deferral import defer, is_deferring
+from coordlib.api.context.deferral import defer, deferring_scope
 from coordlib.api.encoding.codec import decode_value
 from coordlib.api.feeds.positions import distance, earliest, index_of, just_before, latest, reaches
 from coordlib.api.recipes.prefixes import KeyPrefix, unique_name
@@ -115,7 +115,9 @@ class _GroupBase(Runner):
         handlers = self._spec.handlers
         # A write without changes only evaluates its condition, which is that the key does not exist.
         is_missing = yield from parked.write_gen({}, [parked.has(str(position), None)])
-        if is_missing:
+        scope = deferring_scope()
+        unparking = f"unparking event {position} of group {self.name!r}"
+        if is_missing or (scope is not None and unparking in scope.hooks.task_ids):
             raise KeyMissing(f"the group {self.name!r} has no parked event at position {position!r}", key=position)
         reading = ReadingAll(
             self._node, self._spec.category, just_before(position), is_backward=False, limit=1, types=handlers.types
@@ -128,10 +130,10 @@ class _GroupBase(Runner):
                 "that has its handler, or discard it"
             )
         yield from handlers.call_gen(events[0])
-        if is_deferring():  # a rollback would undo the handler's work, so the event must stay parked until the commit
-            defer(f"unparking event {position}", lambda: run(self._node, self._discard_gen(position)))
-        else:
+        if scope is None:
             yield from self._discard_gen(position)
+        else:  # a rollback would undo the handler's work, so the event must stay parked until the commit
+            defer(unparking, lambda: run(self._node, self._discard_gen(position)), ids=[unparking])
 
     def _discard_gen(self, position: int) -> OpGen[None]:
         if type(position) is not int:

@@ -69,7 +69,7 @@ class Hooks:
         on_added: A function that is called just before a hook or a waiter is added. It may raise to reject the
             addition. Savepoints use it to notice changes. An HTTP request that has joined its caller's transaction uses
             it to subscribe to the outcome.
-        task_ids: The ids of the tasks whose messages have been deferred.
+        task_ids: The ids of the tasks whose messages have been deferred, and of the events that will be unparked.
     """
 
     def __init__(self, work: Work) -> None:

@@ -40,9 +40,9 @@ class _LatchBase:
         return f"<coordlib.{type(self).__name__} {self.name!r} of {self.count} parts>"
 
     def _random_part(self) -> str:
-        if (scope := deferring_scope()) is not None:
-            scope.forbid_retry(f"that would count down latch {self.name!r} twice. Name the part to allow retries")
-        return unique_name()
+        """Return a new name for a part. A retry of a transaction gets the same name, so that the part counts once."""
+        scope = deferring_scope()
+        return unique_name() if scope is None else scope.repeatable_name(f"latch {self.name}", unique_name())
 
     def _count_down_gen(self, part: str) -> OpGen[None]:
         encode_name(part, "part")  # validates the name
@@ -92,8 +92,8 @@ class Latch(_LatchBase):
 
         Args:
             part: The name of the part, or None for a random name. Each name only counts once, so a call with a name can
-                safely be repeated after a CommitTimeout or a restart. After a call without a name, `@transactional`
-                raises a conflict instead of retrying, which would count twice.
+                safely be repeated after a CommitTimeout or a restart. A retry by `@transactional` reuses its random
+                names.
         """
         if part is None:
             part = self._random_part()

@@ -82,8 +82,6 @@ class LockHistory:
 
     def may_run_again(self, work: Work) -> bool:
         """Return True if the function would be retried if it had a conflict now."""
-        if work.no_retry_reason:
-            return False
         if self.retries_left is None:
             # A rollback does not restore an ORM's objects, so a function that has used an ORM is retried only if the
             # application has given `retries`.

@@ -22,21 +22,13 @@ import pytest
 
 import coordlib
 import coordlib.types
-from coordlib.errors import (
-    KeyExists,
-    KeyMissing,
-    StaleGrant,
-    TransactionConflict,
-    TransactionRefused,
-    UsageError,
-    VersionConflict,
-)
+from coordlib.errors import KeyExists, KeyMissing, StaleGrant, TransactionRefused, UsageError, VersionConflict
 from tests.support.accounts import Account, Renamed
 from tests.support.completeness import check_complete
 
 PAGE = Path(__file__).resolve().parents[3] / "docs/reference/transactions.md"
 CLAIM = "kept, or refused if it may be retried"
-NO_RETRY = "kept, and prevents a retry"
+KEPT_ONCE = "kept, but not repeated by a retry"
 BLOCKING_SNAPSHOT = "reads its snapshot, except in `AsyncCluster`"
 
 NOT_IN_TABLE = {
@@ -515,7 +507,7 @@ def test_every_public_operation_is_in_the_table() -> None:
 
 def test_every_entry_of_the_table_is_tried() -> None:
     this_file = "tests/contract/transactions/test_operations_table.py"
-    writes = listed_as("undone", "kept", CLAIM, NO_RETRY)
+    writes = listed_as("undone", "kept", CLAIM, KEPT_ONCE)
     reads = listed_as("reads its snapshot", BLOCKING_SNAPSHOT, "reads outside it")
     check_complete(required=writes, listed=WRITES, where=f"WRITES in {this_file}")
     check_complete(required=reads, listed=READS, where=f"READS in {this_file}")
@@ -536,10 +528,6 @@ def test_a_write_is_undone_or_kept(run: Run, name: str) -> None:
         with pytest.raises(TransactionRefused, match="may retry"):
             await retried(w, write.run)
 
-    async def conflicts_without_retry(w: World) -> None:
-        with pytest.raises(TransactionConflict, match="did not retry"):
-            await retried(w, write.run)
-
     never = after()
     once = after(write.run)
     twice = after(write.run, write.run)
@@ -548,11 +536,22 @@ def test_a_write_is_undone_or_kept(run: Run, name: str) -> None:
     assert after(lambda w: rolled_back(w, write.run)) == (never if is_undone else once)
     if TABLE[name] == CLAIM:
         assert after(refused_in_retry) == never
-    elif TABLE[name] == NO_RETRY:
-        assert after(conflicts_without_retry) == once
+    elif TABLE[name] == KEPT_ONCE:
+        assert after(lambda w: retried(w, write.run)) == once
+        assert after(lambda w: retried(w, in_two_tasks(write.run))) == twice
     else:
         assert after(lambda w: retried(w, write.run)) == (once if is_undone else twice)
     assert after(lambda w: committed(w, in_two_tasks(write.run))) == twice
+
+
+def test_a_transaction_replays_an_event_only_once(run: Run) -> None:
+    async def replay_twice(w: World) -> None:
+        repaired = w.cluster.consumer_group("consumers", {Renamed: lambda _: w.note()})
+        await w.do(lambda _: repaired.replay(1))
+        with pytest.raises(KeyMissing):
+            await w.do(lambda _: repaired.replay(1))
+
+    assert run(lambda w: committed(w, replay_twice), notes, prepare=park) == 1
 
 
 @pytest.mark.parametrize("name", READS)
