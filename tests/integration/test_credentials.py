@@ -196,7 +196,7 @@ def test_a_member_process_that_cannot_be_started_reveals_nothing(
         ("status --log {etcd}", "unrecognized arguments: --log"),
         ("--token {password} status", "invalid choice"),
         ("statsu", "invalid choice: 'statsu'"),
-        ("tx in_doubt", "invalid choice: 'in_doubt'"),
+        ("--password correct-horse-battery status", "invalid choice: ***"),
         ("status --timeout {secret}", "invalid float value"),
         ("doctor --config {secret}", "cannot read"),
         ("doctor --database mysql://me:{password}/@db1/shop", "MYSQL_PWD"),
