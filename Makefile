@@ -196,7 +196,7 @@ SYSTEM_PYTHON = $(shell PATH=$$(getconf PATH) command -v python3)
 BENCH_PYTHON ?= $(shell $(SYSTEM_PYTHON) -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null \
 	&& echo $(SYSTEM_PYTHON) || echo $(PYTHON))
 BENCH_VENV = build/bench-$(subst /,-,$(BENCH_PYTHON))
-bench: ## Compare coordlib with etcd, PostgreSQL, Redis and ZooKeeper, in about 25 minutes
+bench: ## Compare coordlib with etcd, PostgreSQL, Redis and ZooKeeper, in about 30 minutes
 	@$(MAKE) --silent PYTHON=$(BENCH_PYTHON) VENV=$(BENCH_VENV) $(BENCH_VENV)/.group-test-integrations
 	@$(BENCH_VENV)/bin/python -m benchmarks $(ARGS)
 
