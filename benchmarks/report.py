@@ -124,7 +124,9 @@ def _with_range(values: Sequence[float], show: Callable[[float], str]) -> str:
     """Format the median of `values` followed by their range, as in "1.2 ms (1.1 to 1.4)"."""
     middle, low, high = map(show, (median(values), min(values), max(values)))
     unit = middle.lstrip("0123456789.,<")
-    return middle if low == high else f"{middle} ({low.removesuffix(unit)} to {high.removesuffix(unit)})"
+    if low.endswith(unit) and high.endswith(unit):
+        low, high = low.removesuffix(unit), high.removesuffix(unit)
+    return middle if low == high else f"{middle} ({low} to {high})"
 
 
 def _markdown(lines: Iterable[Sequence[str]]) -> str:

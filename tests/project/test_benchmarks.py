@@ -82,6 +82,11 @@ def test_published_figures_are_the_median_and_the_range_of_the_runs() -> None:
     assert "| Put | 4 s (3 to 8) | etcd | 2 s | 2.00 (1.50 to 4.00) | worse |" in page
 
 
+def test_a_range_shows_both_units_if_they_differ() -> None:
+    report = Report("", {"Put": [[ours, 2] for ours in (0.074, 0.09, 0.12)]})
+    assert "| Put | 90 ms (74 ms to 0.12 s) |" in report.fill("<!-- measured: table --><!-- end -->")
+
+
 def test_the_small_tables_have_one_figure_in_a_cell() -> None:
     rounds = {}
     for name, ours in (("lock-redis", 2), ("lock-zookeeper", 4)):
