@@ -115,9 +115,7 @@ class _GroupBase(Runner):
         handlers = self._spec.handlers
         # A write without changes only evaluates its condition, which is that the key does not exist.
         is_missing = yield from parked.write_gen({}, [parked.has(str(position), None)])
-        scope = deferring_scope()
-        unparking = f"unparking event {position} of group {self.name!r}"
-        if is_missing or (scope is not None and unparking in scope.hooks.task_ids):
+        if is_missing:
             raise KeyMissing(f"the group {self.name!r} has no parked event at position {position!r}", key=position)
         reading = ReadingAll(
             self._node, self._spec.category, just_before(position), is_backward=False, limit=1, types=handlers.types
@@ -129,11 +127,22 @@ class _GroupBase(Runner):
                 f"the event at position {position} is no longer kept, or has no handler here. Replay it in a process "
                 "that has its handler, or discard it"
             )
-        yield from handlers.call_gen(events[0])
+        scope = deferring_scope()
         if scope is None:
+            yield from handlers.call_gen(events[0])
             yield from self._discard_gen(position)
-        else:  # a rollback would undo the handler's work, so the event must stay parked until the commit
-            defer(unparking, lambda: run(self._node, self._discard_gen(position)), ids=[unparking])
+            return
+
+        # A rollback would undo the handler's work, so the event must stay parked until the commit.
+        unparking = f"unparking event {position} of group {self.name!r}"
+        if not scope.hooks.reserve(unparking):
+            raise KeyMissing(f"this transaction already replays the event at position {position}", key=position)
+        try:
+            yield from handlers.call_gen(events[0])
+        except BaseException:
+            scope.hooks.unreserve(unparking)
+            raise
+        defer(unparking, lambda: run(self._node, self._discard_gen(position)))
 
     def _discard_gen(self, position: int) -> OpGen[None]:
         if type(position) is not int:
@@ -188,7 +197,7 @@ class ConsumerGroup(_GroupBase, ThreadRunner):
         the event is only unparked after the commit.
 
         Raises:
-            KeyMissing: No event is parked at this position.
+            KeyMissing: No event is parked at this position, or this transaction already replays it.
             RevisionCompacted: The event has been dropped from its stream.
         """
         self._node.run(self._replay_gen(position), "consumers.replay", self.name)

@@ -69,7 +69,7 @@ class Hooks:
         on_added: A function that is called just before a hook or a waiter is added. It may raise to reject the
             addition. Savepoints use it to notice changes. An HTTP request that has joined its caller's transaction uses
             it to subscribe to the outcome.
-        task_ids: The ids of the tasks whose messages have been deferred, and of the events that will be unparked.
+        task_ids: The ids of the tasks whose messages have been deferred.
     """
 
     def __init__(self, work: Work) -> None:
@@ -80,6 +80,17 @@ class Hooks:
         self._pending: dict[Moment, list[PendingHook]] = {moment: [] for moment in _MOMENTS}
         self._waiters: list[Future[bool]] = []
         self._waiter_names: list[str] = []  # for `log_dropped`; a name stays here after its waiter has been woken
+        self._reserved: set[str] = set()
+
+    def reserve(self, name: str) -> bool:
+        """Reserve `name` for a hook that the caller will add later. Return False if it is already reserved."""
+        with self._lock:
+            is_free = name not in self._reserved
+            self._reserved.add(name)
+            return is_free
+
+    def unreserve(self, name: str) -> None:
+        self._reserved.discard(name)
 
     def add(self, moment: Moment, hook: PendingHook) -> bool:
         """Register `hook`. Return False if it is too late, because `Work.has_committed` has been set."""
@@ -156,10 +167,12 @@ class Hooks:
         """Return a function that discards whatever is added from now on."""
         counts = [len(hooks) for hooks in self._pending.values()]
         waiter_count = len(self._waiters)
+        reserved = self._reserved.copy()
 
         def roll_back() -> None:
             for hooks, count in zip(self._pending.values(), counts, strict=True):
                 del hooks[count:]
+            self._reserved &= reserved
             self.wake_waiters(is_committed=False, start=waiter_count)
 
         return roll_back

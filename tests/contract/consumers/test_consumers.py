@@ -6,6 +6,7 @@ import asyncio
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -141,6 +142,22 @@ def test_an_event_is_retried_parked_and_replayed(cluster: coordlib.Cluster, base
     assert (worker.handled, group.parked()) == ([base + 1, base + 4, base + 2], [])
     with pytest.raises(coordlib.KeyMissing):
         group.replay(base + 2)
+
+
+def test_a_transaction_may_replay_an_event_again_after_a_failure_or_a_rollback(cluster: coordlib.Cluster) -> None:
+    position = pay(cluster, 1)
+    with cluster.consumer_group("mails", {"Paid": lambda event: 1 / 0}, attempts=1) as broken:
+        assert broken.wait(position)
+    sent = cluster.map("sent")
+    repaired = cluster.consumer_group("mails", {"Paid": lambda event: sent.add("mails")})
+    with cluster.transaction() as tx:
+        with pytest.raises(ZeroDivisionError):
+            broken.replay(position)
+        with suppress(OSError), tx.savepoint():
+            repaired.replay(position)
+            raise OSError("down")
+        repaired.replay(position)
+    assert (sent["mails"], repaired.parked()) == (1, [])
 
 
 def test_a_parked_event_stays_parked_if_it_cannot_be_replayed_or_discarded(cluster: coordlib.Cluster) -> None:

@@ -554,6 +554,15 @@ def test_a_transaction_replays_an_event_only_once(run: Run) -> None:
     assert run(lambda w: committed(w, replay_twice), notes, prepare=park) == 1
 
 
+def test_only_one_task_of_a_transaction_replays_an_event(run: Run) -> None:
+    async def try_replay(w: World) -> None:
+        repaired = w.cluster.consumer_group("consumers", {Renamed: lambda _: w.note()})
+        with suppress(KeyMissing):
+            await w.do(lambda _: repaired.replay(1))
+
+    assert run(lambda w: committed(w, in_two_tasks(try_replay)), notes, prepare=park) == 1
+
+
 @pytest.mark.parametrize("name", READS)
 def test_a_read_sees_the_snapshot_or_the_current_state(run: Run, name: str) -> None:
     read = READS[name]
