@@ -118,7 +118,7 @@ class _Parser(argparse.ArgumentParser):
             self.exit(EXIT_ERROR, self.format_help())
         # A password or token has no recognisable form. Hide the value of an unknown option such as --password, which
         # argparse takes for the subcommand if it comes first.
-        message = re.sub(r"(--[\w-]*(?:secret|key|password|token)[ =])\S+", r"\1***", message)
+        message = re.sub(r"(--[\w-]*(?:secret|key|password|token)[ =]).+?(?= --| \(choose|$)", r"\1***", message)
         message = re.sub(r"(invalid choice: )(?!'[a-z]+').*(?= \(choose)", r"\1***", message)
         super().error(redact(message))
 

@@ -193,6 +193,7 @@ def test_a_member_process_that_cannot_be_started_reveals_nothing(
         ("locks list --secret={secret}", "or set COORDLIB_SECRET"),
         ("serve --s={secret}", "ambiguous option"),
         ("status --key {key} --password={password}", "unrecognized arguments: --key *** --password=***"),
+        ("status --password correct {password}", "unrecognized arguments: --password ***"),
         ("status --log {etcd}", "unrecognized arguments: --log"),
         ("--token {password} status", "invalid choice"),
         ("statsu", "invalid choice: 'statsu'"),
