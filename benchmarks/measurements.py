@@ -37,8 +37,11 @@ JAVA_WARM_UP_SECONDS: Final = 15
 OPERATION_SECONDS: Final = 0.75
 QUICK_SECONDS: Final = 0.1
 
-_WITH_ETCD: Final = "by hand with etcd"
-_CONTENTION_TITLES: Final = (f"{CONTENDERS} processes on one lock", f"{CONTENDERS} processes on one lock, longest wait")
+_WITH_ETCD: Final = "manual 2PC with etcd"
+_CONTENTION_TITLES: Final = (
+    f"{CONTENDERS} processes sharing a lock",
+    f"Longest wait of {CONTENDERS} processes sharing a lock",
+)
 _COORDLIB_SCRIPT: Final = """
 import coordlib
 with coordlib.connect(**{address!r}) as cluster, cluster.lock("script"):
@@ -84,7 +87,7 @@ class Measurement:
 
     def with_latency(self) -> Measurement:
         """Return this measurement's first row as it is measured over a network."""
-        title = f"{self.titles[0]}, {ROUND_TRIP_SECONDS * 1000:g} ms network"
+        title = f"{self.titles[0]} ({ROUND_TRIP_SECONDS * 1000:g} ms RTT)"
         return replace(self, titles=[title], unit=self.units[0], has_latency=True)
 
     def with_peer_in_titles(self) -> Measurement:
@@ -329,7 +332,7 @@ def _operations(module: str, peer: str, titles: Mapping[str, str]) -> Measuremen
 
 
 def _with_p99(title: str) -> list[str]:
-    return [title, f"{title}, p99"]
+    return [title, f"{title} (p99)"]
 
 
 _ON_LOOPBACK: Final = {
@@ -337,50 +340,50 @@ _ON_LOOPBACK: Final = {
     **{
         f"put-{scene.__name__}": Measurement(_with_p99(title), partial(_scene, scene, "put"), seconds)
         for scene, title, seconds in (
-            (loads.idle, "Put beside idle applications", 3),
-            (loads.busy, "Put beside busy applications", 3),
-            (loads.pauses, "Put beside applications that pause", 4),
+            (loads.idle, "Put with idle applications", 3),
+            (loads.busy, "Put with busy applications", 3),
+            (loads.pauses, "Put with stalling applications", 4),
         )
     },
     "locked-put": Measurement(
-        _with_p99("Lock, put, unlock beside busy applications"), partial(_scene, loads.busy, "locked_put"), 3
+        _with_p99("Locked put with busy applications"), partial(_scene, loads.busy, "locked_put"), 3
     ),
     "get": Measurement(["Read the latest value"], _calls(loads.in_loop, "get"), 0.7),
     "lock": Measurement(["Lock and unlock"], _calls(loads.in_loop, "lock")),
     "lock-no-wait": Measurement(
-        ["Lock; only etcd waits for the unlock"], _calls(loads.in_loop, "lock_without_wait"), 1
+        ["Lock and background unlock (etcd waits)"], _calls(loads.in_loop, "lock_without_wait"), 1
     ),
-    "hand-over": Measurement(["Hand over a contended lock"], _hand_over, 0.8),
+    "hand-over": Measurement(["Handover of a contended lock"], _hand_over, 0.8),
     "lock-contended": Measurement(_CONTENTION_TITLES, _contention, 0.75, ("/s", "s")),
     "tasks": Measurement(["64 puts in flight, asyncio"], _calls(loads.in_tasks, "put", 64), unit="/s"),
     "threads": Measurement(["64 puts in flight, threads"], _calls(loads.in_threads, "put", 64), unit="/s"),
-    "watch": Measurement(["From a put to its watcher"], _watch),
-    "ids": Measurement(["Make an id; only etcd needs a request"], _calls(loads.in_loop, "mint"), 0.3),
+    "watch": Measurement(["Watch notification latency"], _watch),
+    "ids": Measurement(["Generate an id (only etcd needs a request)"], _calls(loads.in_loop, "mint"), 0.3),
     "idle": Measurement(
         [f"CPU of 3 servers with {IDLE_CLIENTS} idle clients"], _idle_clients, 3.4, unit="%", takes_turns=False
     ),
-    "failover": Measurement(["From kill -9 of the leader to the next put"], _failover, 0),
+    "failover": Measurement(["Failover after the leader is killed"], _failover, 0),
     "script": Measurement(["A script that takes one lock"], _scripts, 0.7),
-    "imports": Measurement(["That script, and importing zmq and cbor2"], _imports, 0.7, peer="imports"),
-    "transfer-etcd": Measurement(["Two PostgreSQL and a decision"], partial(_transfers, 1, has_etcd=True)),
+    "imports": Measurement(["Same script versus importing zmq and cbor2"], _imports, 0.7, peer="imports"),
+    "transfer-etcd": Measurement(["Logged two-database commit"], partial(_transfers, 1, has_etcd=True)),
     "transfers-etcd": Measurement(
-        ["Two PostgreSQL and a decision, 8 threads"], partial(_transfers, 8, has_etcd=True), unit="/s"
+        ["Logged two-database commit, 8 threads"], partial(_transfers, 8, has_etcd=True), unit="/s"
     ),
-    "transfer": Measurement(["Transaction over two PostgreSQL"], partial(_transfers, 1), peer="by hand"),
-    "transfers": Measurement(
-        ["Transactions over two PostgreSQL, 8 threads"], partial(_transfers, 8), unit="/s", peer="by hand"
-    ),
+    "transfer": Measurement(["Two-database commit"], partial(_transfers, 1), peer="manual 2PC"),
+    "transfers": Measurement(["Two-database commit, 8 threads"], partial(_transfers, 8), unit="/s", peer="manual 2PC"),
     "shop-by-hand": Measurement(
-        ["Order, against two-phase commit by hand"], partial(_orders, "by-hand"), peer="by hand"
-    ),
-    "shop": Measurement(["Order over two web services"], partial(_orders, "plain"), peer="plain commits"),
-    "shop-etcd": Measurement(["Order over two web services"], _orders_with_etcd, peer=_WITH_ETCD).with_peer_in_titles(),
+        ["Order across two web services"], partial(_orders, "by-hand"), peer="manual 2PC"
+    ).with_peer_in_titles(),
+    "shop": Measurement(["Order across two web services"], partial(_orders, "plain"), peer="plain commits"),
+    "shop-etcd": Measurement(
+        ["Order across two web services"], _orders_with_etcd, peer=_WITH_ETCD
+    ).with_peer_in_titles(),
     "plain-query": Measurement(["A plain query on a registered engine"], _queries, peer="no coordlib"),
     "bulk": _operations(
         "benchmarks.bulk",
         "etcd",
         {
-            "put_many": "Put 1,000 keys; etcd needs 8 requests",
+            "put_many": "Put 1,000 keys (etcd needs 8 requests)",
             "get_many": "Get 100 keys",
             "put_orders": "Overwrite 500 dataclasses",
             "scan_orders": "Scan 500 dataclasses",
@@ -392,7 +395,10 @@ _ON_LOOPBACK: Final = {
     "eventual": _operations(
         "benchmarks.eventual",
         "Redis",
-        {"put_many": "Put and flush 1,000 eventual keys", "get": "Eventual read; only Redis needs a request"},
+        {
+            "put_many": "Put and flush 1,000 keys in an eventual map",
+            "get": "Eventual read (only Redis needs a request)",
+        },
     ),
     "services": _operations(
         "benchmarks.services",
@@ -409,12 +415,12 @@ LOCK_PEERS: Final = {
 }
 
 POPULAR_ROWS: Final = {
-    "one-row": _popular("Orders for one row", "one_row"),
-    "one-row-etcd": _popular("Orders for one row", "one_row", _WITH_ETCD).with_peer_in_titles(),
-    "eight-rows": _popular("Orders for eight rows", "eight_rows"),
-    "locked-row": _popular("Orders for one row under a lock", "one_row_and_a_lock"),
-    "row-first": _popular("Orders, caller's row first", "own_row_first"),
-    "row-last": _popular("Orders, caller's row last", "own_row_last"),
+    "one-row": _popular("Orders sharing one row", "one_row"),
+    "one-row-etcd": _popular("Orders sharing one row", "one_row", _WITH_ETCD).with_peer_in_titles(),
+    "eight-rows": _popular("Orders sharing eight rows", "eight_rows"),
+    "locked-row": _popular("Orders sharing a row and a lock", "one_row_and_a_lock"),
+    "row-first": _popular("Orders that write before the call", "own_row_first"),
+    "row-last": _popular("Orders that write after the call", "own_row_last"),
 }
 
 MEASUREMENTS: Final = {
@@ -423,9 +429,9 @@ MEASUREMENTS: Final = {
         f"{name}-network": _ON_LOOPBACK[name].with_latency()
         for name in ("put", "get", "lock", "hand-over", "transfer-etcd")
     },
-    "lock-beside-leader": _lock_beside("Lock beside the leader", is_leader=True),
-    "lock-beside-follower": _lock_beside("Lock beside a follower", is_leader=False),
+    "lock-beside-leader": _lock_beside("Lock from the leader's host", is_leader=True),
+    "lock-beside-follower": _lock_beside("Lock from a follower's host", is_leader=False),
     **LOCK_PEERS,
     **POPULAR_ROWS,
-    "control": Measurement(["Put, the same code on both sides"], _control, peer="coordlib"),
+    "control": Measurement(["Control (the same put on both sides)"], _control, peer="coordlib"),
 }

@@ -151,7 +151,7 @@ def _summary_table(rows: Iterable[Row]) -> str:
 
 def _lock_table(peers: Iterable[Sequence[Row]]) -> str:
     """Return a table with a line for each peer that has all three rows, below coordlib's medians over all of those."""
-    columns = ["lock and unlock", f"{CONTENDERS} processes on one lock", "their longest wait"]
+    columns = ["lock and unlock", f"{CONTENDERS} processes sharing a lock", "their longest wait"]
     measured = [rows for rows in peers if len(rows) == len(columns)]
     lines = [["", *columns], ["---", *["---:"] * len(columns)]]
     if measured:

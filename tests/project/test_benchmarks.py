@@ -95,7 +95,7 @@ def test_the_small_tables_have_one_figure_in_a_cell() -> None:
     page = Report("", rounds).fill("<!-- measured: summary --><!-- end --><!-- measured: locks --><!-- end -->")
     assert [line for line in page.splitlines() if " s |" in line] == [
         "| Lock and unlock | 2 s | Redis | 6 s |",
-        "| 4 processes on one lock, longest wait | 6 s | Redis | 18 s |",
+        "| Longest wait of 4 processes sharing a lock | 6 s | Redis | 18 s |",
         "| coordlib | 3 s | 6/s | 9 s |",
         "| Redis | 6 s | 12/s | 18 s |",
         "| ZooKeeper | 6 s | 12/s | 18 s |",
