@@ -17,8 +17,11 @@ from coordlib.api.consumers.group_worker import GroupWorker
 from coordlib.api.consumers.handlers import Handler, Handlers
 from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner
 from coordlib.api.context.deferral import defer, deferring_scope
+from coordlib.api.context.lookup import current_scope
+from coordlib.api.context.scope import Scope
 from coordlib.api.encoding.codec import decode_value
 from coordlib.api.feeds.positions import distance, earliest, index_of, just_before, latest, reaches
+from coordlib.api.maps.backends import TransactionMap
 from coordlib.api.recipes.prefixes import KeyPrefix, unique_name
 from coordlib.api.routing import shard_for
 from coordlib.api.streams.backends import ReplicatedStreams
@@ -26,6 +29,7 @@ from coordlib.api.streams.filtering import encode_category
 from coordlib.api.streams.reading import ReadingAll
 from coordlib.config.model import milliseconds
 from coordlib.errors import ConditionFailed, KeyMissing, UsageError
+from coordlib.machine.maps import Maps
 from coordlib.operations.request import OpGen, Pause, run
 
 __all__ = ["AsyncConsumerGroup", "ConsumerGroup", "ParkedEvent", "delete_group_gen"]
@@ -136,17 +140,35 @@ class _GroupBase(Runner):
         # A rollback would undo the handler's work, so the event must stay parked until the commit.
         unparking = f"unparking event {position} of group {self.name!r}"
         if not scope.hooks.reserve(unparking):
-            raise KeyMissing(f"this transaction already replays the event at position {position}", key=position)
+            why = f"this transaction has already begun to replay the event at position {position}"
+            raise KeyMissing(why, key=position)
         try:
             yield from handlers.call_gen(events[0])
         except BaseException:
             scope.hooks.unreserve(unparking)
             raise
-        defer(unparking, lambda: run(self._node, self._discard_gen(position)))
+        if scope is current_scope(self._node) and scope.buffer.has_writes and self._node.shard_count == 1:
+            yield from self._unpark_in_commit_gen(scope, position)
+        else:
+            # A buffered write would make a lone database prepare, and is refused in a callee or on another shard.
+            defer(unparking, lambda: run(self._node, self._discard_gen(position)))
+
+    def _unpark_in_commit_gen(self, scope: Scope, position: int) -> OpGen[None]:
+        """Add the unparking to a transaction's writes, so that it conflicts with another replay of the event."""
+        map_name, key = self._spec.parked.place(str(position))
+        was_parked = yield from TransactionMap(scope.buffer, map_name).delete_gen(key, guard=None)
+        if not was_parked:
+            why = f"event {position} of group {self.name!r} was unparked while this transaction was replaying it"
+            scope.work.doom(why)  # the handler's work must not commit, even if the application catches the error
+            raise scope.buffer.conflict(why)
 
     def _discard_gen(self, position: int) -> OpGen[None]:
         if type(position) is not int:
             raise UsageError(f"position must be the position of a parked event; got {position!r}")
+        scope = current_scope(self._node)
+        subject = Maps.get_versioned.part(*self._spec.parked.place(str(position)))
+        if scope is not None and scope.is_open and scope.buffer.has_written(subject):
+            return  # the commit will unpark the event, and would conflict with a write from outside
         yield from self._spec.parked.write_gen({str(position): None})
 
 
@@ -193,12 +215,18 @@ class ConsumerGroup(_GroupBase, ThreadRunner):
         Call the handler for the parked event at `position` on the current thread, and unpark the event if it succeeds.
 
         If the handler raises, the exception propagates and the event stays parked. The workers keep running in the
-        meantime, and may process other events from the same stream. In a transaction, the handler takes part in it, and
-        the event is only unparked after the commit.
+        meantime, and may process other events from the same stream. Like any delivery, a replay is at least once, so
+        concurrent calls may each handle the event.
+
+        In a transaction, the handler takes part in it, and a rollback leaves the event parked. If the transaction has
+        written to a map, counter or stream by the time the handler returns, and the cluster has no shards, the event is
+        unparked atomically with the commit, and only one such transaction can commit. Otherwise, it is unparked just
+        after the commit.
 
         Raises:
-            KeyMissing: No event is parked at this position, or this transaction already replays it.
+            KeyMissing: No event is parked at this position, or this transaction has already begun to replay it.
             RevisionCompacted: The event has been dropped from its stream.
+            TransactionConflict: The event was unparked elsewhere during the call, so the transaction cannot commit.
         """
         self._node.run(self._replay_gen(position), "consumers.replay", self.name)
 

@@ -23,6 +23,14 @@ def pay(cluster: coordlib.Cluster, *orders: int) -> int:
     return max(cluster.stream(f"order-{order}").append(("Paid", {})).position for order in orders)
 
 
+def park(cluster: coordlib.Cluster) -> int:
+    """Park an event in the group "mails", and return its position."""
+    position = pay(cluster, 1)
+    with cluster.consumer_group("mails", {"Paid": lambda event: 1 / 0}, attempts=1) as broken:
+        assert broken.wait(position)
+    return position
+
+
 class ManualWorker:
     """
     A consumer group worker that the test drives step by step.
@@ -145,10 +153,9 @@ def test_an_event_is_retried_parked_and_replayed(cluster: coordlib.Cluster, base
 
 
 def test_a_transaction_may_replay_an_event_again_after_a_failure_or_a_rollback(cluster: coordlib.Cluster) -> None:
-    position = pay(cluster, 1)
-    with cluster.consumer_group("mails", {"Paid": lambda event: 1 / 0}, attempts=1) as broken:
-        assert broken.wait(position)
+    position = park(cluster)
     sent = cluster.map("sent")
+    broken = cluster.consumer_group("mails", {"Paid": lambda event: 1 / 0})
     repaired = cluster.consumer_group("mails", {"Paid": lambda event: sent.add("mails")})
     with cluster.transaction() as tx:
         with pytest.raises(ZeroDivisionError):
@@ -158,6 +165,49 @@ def test_a_transaction_may_replay_an_event_again_after_a_failure_or_a_rollback(c
             raise OSError("down")
         repaired.replay(position)
     assert (sent["mails"], repaired.parked()) == (1, [])
+
+
+@pytest.mark.parametrize("moment", ["in the handler", "before the commit"])
+def test_only_one_of_two_transactions_commits_a_replay(moment: str) -> None:
+    """The handlers write different keys, so only the unparking can make them conflict."""
+    with coordlib.local() as cluster:
+        position = park(cluster)
+        sent = cluster.map("sent")
+        rival = cluster.consumer_group("mails", {"Paid": lambda event: sent.put("rival", True)})
+
+        def overtake(now: str) -> None:
+            if now == moment:
+                with cluster.transaction(propagation="requires_new"):
+                    rival.replay(position)
+
+        def send(event: coordlib.Event) -> None:
+            sent.put("first", True)
+            overtake("in the handler")
+
+        with pytest.raises(coordlib.TransactionAborted), cluster.transaction():
+            with suppress(coordlib.TransactionConflict):
+                cluster.consumer_group("mails", {"Paid": send}).replay(position)
+            overtake("before the commit")
+        assert (list(sent), rival.parked()) == (["rival"], [])
+
+
+def test_a_transaction_may_discard_the_event_that_it_has_replayed(cluster: coordlib.Cluster) -> None:
+    position = park(cluster)
+    sent = cluster.map("sent")
+    repaired = cluster.consumer_group("mails", {"Paid": lambda event: sent.add("mails")})
+    with cluster.transaction():
+        repaired.replay(position)
+        repaired.discard(position)
+    assert (sent["mails"], repaired.parked()) == (1, [])
+
+
+def test_a_replay_does_not_add_a_write_to_a_transaction_that_has_none(cluster: coordlib.Cluster) -> None:
+    """A write would keep a single database from committing in one phase."""
+    position = park(cluster)
+    repaired = cluster.consumer_group("mails", {"Paid": id})
+    with cluster.transaction() as tx:
+        repaired.replay(position)
+    assert (tx.revision, repaired.parked()) == (0, [])
 
 
 def test_a_parked_event_stays_parked_if_it_cannot_be_replayed_or_discarded(cluster: coordlib.Cluster) -> None:
