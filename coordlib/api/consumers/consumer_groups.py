@@ -29,7 +29,6 @@ from coordlib.api.streams.filtering import encode_category
 from coordlib.api.streams.reading import ReadingAll
 from coordlib.config.model import milliseconds
 from coordlib.errors import ConditionFailed, KeyMissing, UsageError
-from coordlib.machine.maps import Maps
 from coordlib.operations.request import OpGen, Pause, run
 
 __all__ = ["AsyncConsumerGroup", "ConsumerGroup", "ParkedEvent", "delete_group_gen"]
@@ -112,7 +111,11 @@ class _GroupBase(Runner):
     def _parked_gen(self) -> OpGen[list[ParkedEvent]]:
         _revision, items = yield from self._spec.parked.read_gen()
         # A key is the event's position, and its value has the remaining fields of `ParkedEvent`.
-        return sorted(ParkedEvent(int(item), *decode_value(stored)) for item, stored in items.items())
+        events = sorted(ParkedEvent(int(item), *decode_value(stored)) for item, stored in items.items())
+        scope = deferring_scope()
+        if scope is None:
+            return events
+        return [event for event in events if not scope.hooks.is_reserved(self._name_of_unparking(event.position))]
 
     def _replay_gen(self, position: int) -> OpGen[None]:
         parked = self._spec.parked
@@ -134,13 +137,13 @@ class _GroupBase(Runner):
         scope = deferring_scope()
         if scope is None:
             yield from handlers.call_gen(events[0])
-            yield from self._discard_gen(position)
+            yield from self._unpark_gen(position)
             return
 
         # A rollback would undo the handler's work, so the event must stay parked until the commit.
-        unparking = f"unparking event {position} of group {self.name!r}"
+        unparking = self._name_of_unparking(position)
         if not scope.hooks.reserve(unparking):
-            why = f"this transaction has already begun to replay the event at position {position}"
+            why = f"this transaction has already replayed or discarded the event at position {position}"
             raise KeyMissing(why, key=position)
         try:
             yield from handlers.call_gen(events[0])
@@ -151,7 +154,7 @@ class _GroupBase(Runner):
             yield from self._unpark_in_commit_gen(scope, position)
         else:
             # A buffered write would make a lone database prepare, and is refused in a callee or on another shard.
-            defer(unparking, lambda: run(self._node, self._discard_gen(position)))
+            self._defer_unparking(position)
 
     def _unpark_in_commit_gen(self, scope: Scope, position: int) -> OpGen[None]:
         """Add the unparking to a transaction's writes, so that it conflicts with another replay of the event."""
@@ -165,11 +168,22 @@ class _GroupBase(Runner):
     def _discard_gen(self, position: int) -> OpGen[None]:
         if type(position) is not int:
             raise UsageError(f"position must be the position of a parked event; got {position!r}")
-        scope = current_scope(self._node)
-        subject = Maps.get_versioned.part(*self._spec.parked.place(str(position)))
-        if scope is not None and scope.is_open and scope.buffer.has_written(subject):
-            return  # the commit will unpark the event, and would conflict with a write from outside
+        scope = deferring_scope()
+        if scope is None:
+            yield from self._unpark_gen(position)
+        else:
+            self._defer_unparking(position)
+            scope.hooks.reserve(self._name_of_unparking(position))
+
+    def _unpark_gen(self, position: int) -> OpGen[None]:
         yield from self._spec.parked.write_gen({str(position): None})
+
+    def _defer_unparking(self, position: int) -> None:
+        defer(self._name_of_unparking(position), lambda: run(self._node, self._unpark_gen(position)))
+
+    def _name_of_unparking(self, position: int) -> str:
+        """Return the name that a transaction reserves when it replays or discards an event, which is also logged."""
+        return f"unparking event {position} of group {self.name!r}"
 
 
 class ConsumerGroup(_GroupBase, ThreadRunner):
@@ -207,7 +221,11 @@ class ConsumerGroup(_GroupBase, ThreadRunner):
         return self._node.run(self._wait_gen(position, timeout), "consumers.wait", self.name)
 
     def parked(self) -> list[ParkedEvent]:
-        """Return the events that were parked because all their attempts failed, oldest first."""
+        """
+        Return the events that were parked because all their attempts failed, oldest first.
+
+        In a transaction, this omits the events that the transaction has replayed or discarded.
+        """
         return self._node.run(self._parked_gen(), "consumers.parked", self.name)
 
     def replay(self, position: int) -> None:
@@ -224,7 +242,7 @@ class ConsumerGroup(_GroupBase, ThreadRunner):
         after the commit.
 
         Raises:
-            KeyMissing: No event is parked at this position, or this transaction has already begun to replay it.
+            KeyMissing: No event is parked at this position, or this transaction has replayed or discarded it.
             RevisionCompacted: The event has been dropped from its stream.
             TransactionConflict: The event was unparked elsewhere during the call, so the transaction cannot commit.
         """
@@ -234,7 +252,8 @@ class ConsumerGroup(_GroupBase, ThreadRunner):
         """
         Remove the event at `position` from the parked events without processing it.
 
-        The event remains in its stream.
+        The event remains in its stream. In a transaction, it is removed just after the commit, so a rollback leaves it
+        parked.
         """
         self._node.run(self._discard_gen(position), "consumers.discard", self.name)
 

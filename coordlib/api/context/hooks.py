@@ -83,11 +83,14 @@ class Hooks:
         self._reserved: set[str] = set()
 
     def reserve(self, name: str) -> bool:
-        """Reserve `name` for a hook that the caller will add later. Return False if it is already reserved."""
+        """Reserve `name` for something that is to happen at the commit. Return False if it is already reserved."""
         with self._lock:
             is_free = name not in self._reserved
             self._reserved.add(name)
             return is_free
+
+    def is_reserved(self, name: str) -> bool:
+        return name in self._reserved
 
     def unreserve(self, name: str) -> None:
         self._reserved.discard(name)

@@ -191,7 +191,7 @@ def test_only_one_of_two_transactions_commits_a_replay(moment: str) -> None:
         assert (list(sent), rival.parked()) == (["rival"], [])
 
 
-def test_a_transaction_may_discard_the_event_that_it_has_replayed(cluster: coordlib.Cluster) -> None:
+def test_a_transaction_may_discard_the_event_that_it_replays(cluster: coordlib.Cluster) -> None:
     position = park(cluster)
     sent = cluster.map("sent")
     repaired = cluster.consumer_group("mails", {"Paid": lambda event: sent.add("mails")})
@@ -199,6 +199,21 @@ def test_a_transaction_may_discard_the_event_that_it_has_replayed(cluster: coord
         repaired.replay(position)
         repaired.discard(position)
     assert (sent["mails"], repaired.parked()) == (1, [])
+
+
+@pytest.mark.parametrize("method", ["replay", "discard"])
+def test_a_transaction_no_longer_sees_an_event_that_it_will_unpark(cluster: coordlib.Cluster, method: str) -> None:
+    position = park(cluster)
+    group = cluster.consumer_group("mails", {"Paid": id})
+    with cluster.transaction() as tx:
+        with suppress(OSError), tx.savepoint():
+            getattr(group, method)(position)
+            assert group.parked() == []
+            with pytest.raises(coordlib.KeyMissing):
+                group.replay(position)
+            raise OSError("down")
+        assert len(group.parked()) == 1
+    assert len(group.parked()) == 1
 
 
 def test_a_replay_does_not_add_a_write_to_a_transaction_that_has_none(cluster: coordlib.Cluster) -> None:
