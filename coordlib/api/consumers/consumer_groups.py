@@ -112,10 +112,7 @@ class _GroupBase(Runner):
         _revision, items = yield from self._spec.parked.read_gen()
         # A key is the event's position, and its value has the remaining fields of `ParkedEvent`.
         events = sorted(ParkedEvent(int(item), *decode_value(stored)) for item, stored in items.items())
-        scope = deferring_scope()
-        if scope is None:
-            return events
-        return [event for event in events if not scope.hooks.is_reserved(self._name_of_unparking(event.position))]
+        return [event for event in events if not self._is_replayed_in_transaction(event.position)]
 
     def _replay_gen(self, position: int) -> OpGen[None]:
         parked = self._spec.parked
@@ -143,7 +140,7 @@ class _GroupBase(Runner):
         # A rollback would undo the handler's work, so the event must stay parked until the commit.
         unparking = self._name_of_unparking(position)
         if not scope.hooks.reserve(unparking):
-            why = f"this transaction has already replayed or discarded the event at position {position}"
+            why = f"this transaction has already replayed the event at position {position}"
             raise KeyMissing(why, key=position)
         try:
             yield from handlers.call_gen(events[0])
@@ -168,21 +165,23 @@ class _GroupBase(Runner):
     def _discard_gen(self, position: int) -> OpGen[None]:
         if type(position) is not int:
             raise UsageError(f"position must be the position of a parked event; got {position!r}")
-        scope = deferring_scope()
-        if scope is None:
-            yield from self._unpark_gen(position)
+        if self._is_replayed_in_transaction(position):
+            self._defer_unparking(position)  # a write at this point would make the commit conflict
         else:
-            self._defer_unparking(position)
-            scope.hooks.reserve(self._name_of_unparking(position))
+            yield from self._unpark_gen(position)
 
     def _unpark_gen(self, position: int) -> OpGen[None]:
         yield from self._spec.parked.write_gen({str(position): None})
 
     def _defer_unparking(self, position: int) -> None:
-        defer(self._name_of_unparking(position), lambda: run(self._node, self._unpark_gen(position)))
+        defer(self._name_of_unparking(position), lambda: run(self._node, self._unpark_gen(position)), is_early=True)
+
+    def _is_replayed_in_transaction(self, position: int) -> bool:
+        scope = deferring_scope()
+        return scope is not None and scope.hooks.is_reserved(self._name_of_unparking(position))
 
     def _name_of_unparking(self, position: int) -> str:
-        """Return the name that a transaction reserves when it replays or discards an event, which is also logged."""
+        """Return the name that a transaction reserves when it replays an event. It also appears in the log."""
         return f"unparking event {position} of group {self.name!r}"
 
 
@@ -224,7 +223,7 @@ class ConsumerGroup(_GroupBase, ThreadRunner):
         """
         Return the events that were parked because all their attempts failed, oldest first.
 
-        In a transaction, this omits the events that the transaction has replayed or discarded.
+        In a transaction, this omits the events that the transaction has replayed.
         """
         return self._node.run(self._parked_gen(), "consumers.parked", self.name)
 
@@ -239,10 +238,10 @@ class ConsumerGroup(_GroupBase, ThreadRunner):
         In a transaction, the handler takes part in it, and a rollback leaves the event parked. If the transaction has
         written to a map, counter or stream by the time the handler returns, and the cluster has no shards, the event is
         unparked atomically with the commit, and only one such transaction can commit. Otherwise, it is unparked just
-        after the commit.
+        after the commit, before the transaction's locks are released.
 
         Raises:
-            KeyMissing: No event is parked at this position, or this transaction has replayed or discarded it.
+            KeyMissing: No event is parked at this position, or this transaction has already replayed it.
             RevisionCompacted: The event has been dropped from its stream.
             TransactionConflict: The event was unparked elsewhere during the call, so the transaction cannot commit.
         """
@@ -252,8 +251,8 @@ class ConsumerGroup(_GroupBase, ThreadRunner):
         """
         Remove the event at `position` from the parked events without processing it.
 
-        The event remains in its stream. In a transaction, it is removed just after the commit, so a rollback leaves it
-        parked.
+        The event remains in its stream. A rollback does not undo this, unless the same transaction has replayed the
+        event.
         """
         self._node.run(self._discard_gen(position), "consumers.discard", self.name)
 

@@ -49,12 +49,15 @@ class PendingHook:
         in_thread: A function such as `asyncio.to_thread`, through which a coroutine must call the hook if it blocks or
             needs a particular thread.
         message: The name of the message that the hook publishes, or "" for a hook of the application.
+        is_early: True for an on-commit hook that completes the transaction's own changes. The initiator calls it before
+            it releases its locks, so that their next holder sees the result.
     """
 
     function: Hook
     origin: Origin
     in_thread: InThread | None = None
     message: str = ""
+    is_early: bool = False
 
     def __call__(self) -> Any:
         with self.origin.restored():
@@ -165,6 +168,14 @@ class Hooks:
             self._pending[moment][:] = []
         # The list may be out of order, because a framework can collect its hooks and only add them at the end.
         return sorted(hooks, key=lambda hook: hook.origin.number)
+
+    def take_early(self) -> list[PendingHook]:
+        """Remove and return the on-commit hooks that have `is_early` set."""
+        with self._lock:
+            hooks = self._pending["on_commit"]
+            early = [hook for hook in hooks if hook.is_early]
+            hooks[:] = [hook for hook in hooks if not hook.is_early]
+        return early
 
     def savepoint(self) -> Callable[[], None]:
         """Return a function that discards whatever is added from now on."""

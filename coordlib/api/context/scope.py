@@ -360,7 +360,7 @@ class Scope:
         number = next(self._name_counters.setdefault(purpose, itertools.count()))
         return self.issued_names.setdefault((purpose, number), new_name)
 
-    def defer(self, hook: Hook, *, message: str = "", is_self_contained: bool = False) -> bool:
+    def defer(self, hook: Hook, *, message: str = "", is_self_contained: bool = False, is_early: bool = False) -> bool:
         """
         Register an on-commit hook, even if the scope has closed. Return False if the transaction has already committed.
 
@@ -371,7 +371,7 @@ class Scope:
             UsageError: The transaction has ended without a commit, or `capture_origin` has refused the hook.
         """
         origin = self.capture_origin(is_self_contained=is_self_contained)
-        if self.hooks.add("on_commit", PendingHook(hook, origin, message=message)):
+        if self.hooks.add("on_commit", PendingHook(hook, origin, message=message, is_early=is_early)):
             return True
         if self.work.has_committed:
             return False
@@ -404,6 +404,11 @@ class Scope:
         if self.inner_blocks:
             self.work.doom("an inner block has not ended, so its work may be half done")
         self.check_sessions()
+
+    def early_hooks_gen(self) -> OpGen[None]:
+        """Call the on-commit hooks that the next holder of a lock depends on, and log any exceptions."""
+        for hook in self.hooks.take_early():
+            yield from self._new_hook_runner().call_and_log_gen("on_commit", hook)
 
     def outcome_hooks_gen(self, is_committed: bool | None) -> OpGen[None]:
         """

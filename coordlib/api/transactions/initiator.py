@@ -267,6 +267,15 @@ class TransactionInitiator:
 
     # -- cleaning up, whatever the outcome
 
+    @property
+    def _is_committed(self) -> bool | None:
+        """The outcome for which hooks are called, or None if it is unknown."""
+        if self.record.request_error is not None:
+            # A web framework has turned a view's exception into a response. If the view wrote nothing, the record says
+            # COMMITTED, but the on-commit hooks of a failed request must not run.
+            return False
+        return None if self.record.outcome is None else self.record.outcome is State.COMMITTED
+
     def _release_and_announce_gen(self) -> OpGen[None]:
         """Release the transaction's locks and then call its outcome hooks, which may need to acquire the same locks."""
         if self._has_released_locks:
@@ -274,19 +283,15 @@ class TransactionInitiator:
         self.record.reservations.release()  # admit the next transaction that is waiting for database connections
         if self.record.gtid:
             self._coordinator.agent.ended(self.record.gtid)  # stop reporting that this process is working on it
+        if self._is_committed:
+            yield from self.scope.early_hooks_gen()
         yield from self.locks.release_gen()
         self._has_released_locks = True
         yield from self._announce_outcome_gen()
 
     def _announce_outcome_gen(self) -> OpGen[None]:
         """Record the outcome, reset the ORM sessions unless it is a commit, and call the hooks that wait for it."""
-        is_committed: bool | None = None  # stays None if the outcome is unknown
-        if self.record.outcome is not None:
-            is_committed = self.record.outcome is State.COMMITTED
-        if self.record.request_error is not None:
-            # A web framework has turned a view's exception into a response. If the view wrote nothing, the record says
-            # COMMITTED, but the on-commit hooks of a failed request must not run.
-            is_committed = False
+        is_committed = self._is_committed
         if is_committed is not None:
             self._node.count_transaction(is_committed=is_committed)
         self.record.conclude(has_committed=bool(is_committed))

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import coordlib
-from coordlib.api.consumers import runner
+from coordlib.api.consumers import consumer_groups, runner
 from coordlib.api.consumers.group_worker import GroupWorker
 from coordlib.testing import Simulation
 from tests.support.accounts import Account
@@ -201,19 +201,34 @@ def test_a_transaction_may_discard_the_event_that_it_replays(cluster: coordlib.C
     assert (sent["mails"], repaired.parked()) == (1, [])
 
 
-@pytest.mark.parametrize("method", ["replay", "discard"])
-def test_a_transaction_no_longer_sees_an_event_that_it_will_unpark(cluster: coordlib.Cluster, method: str) -> None:
+def test_a_transaction_no_longer_sees_an_event_that_it_has_replayed(cluster: coordlib.Cluster) -> None:
     position = park(cluster)
     group = cluster.consumer_group("mails", {"Paid": id})
     with cluster.transaction() as tx:
         with suppress(OSError), tx.savepoint():
-            getattr(group, method)(position)
+            group.replay(position)
             assert group.parked() == []
-            with pytest.raises(coordlib.KeyMissing):
-                group.replay(position)
             raise OSError("down")
         assert len(group.parked()) == 1
     assert len(group.parked()) == 1
+
+
+def test_a_replayed_event_is_unparked_before_the_locks_are_released(
+    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    position = park(cluster)
+    group = cluster.consumer_group("mails", {"Paid": id})
+    unpark_gen = consumer_groups._GroupBase._unpark_gen
+    states = []
+
+    def spy_gen(self: Any, position: int) -> Any:
+        yield from unpark_gen(self, position)
+        states.append(grant.state)
+
+    monkeypatch.setattr(consumer_groups._GroupBase, "_unpark_gen", spy_gen)
+    with cluster.transaction(), cluster.lock("replays") as grant:
+        group.replay(position)
+    assert (states, group.parked()) == (["held"], [])
 
 
 def test_a_replay_does_not_add_a_write_to_a_transaction_that_has_none(cluster: coordlib.Cluster) -> None:
