@@ -8,8 +8,8 @@ The list of everything that waits for the end of a transaction. Each transaction
 This module stores them, and `hook_runner` calls the hooks. The outcome comes from `Work`, the commit protocol's record
 of the transaction. `Work.has_committed` is None until this process has finished its part, and then True or False.
 
-Invariant: whatever `Hooks` has accepted runs at most once, and only for its outcome. Other threads may add to it until
-that outcome is known.
+Invariant: whatever `Hooks` has accepted runs only for its outcome, and at most once, except that an early hook runs
+again if it was interrupted. Other threads may add to it until that outcome is known.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from __future__ import annotations
 import inspect
 import logging
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any, Final, Literal, TypeVar, get_args
@@ -38,7 +38,7 @@ Moment = Literal["before_commit", "on_commit", "on_abort"]
 _MOMENTS: Final[tuple[Moment, ...]] = get_args(Moment)
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class PendingHook:
     """
     A hook that has been registered.
@@ -50,7 +50,7 @@ class PendingHook:
             needs a particular thread.
         message: The name of the message that the hook publishes, or "" for a hook of the application.
         is_early: True for an on-commit hook that completes the transaction's own changes. The initiator calls it before
-            it releases its locks, so that their next holder sees the result.
+            it releases its locks, so that their next holder sees the result. It must be idempotent.
     """
 
     function: Hook
@@ -169,13 +169,13 @@ class Hooks:
         # The list may be out of order, because a framework can collect its hooks and only add them at the end.
         return sorted(hooks, key=lambda hook: hook.origin.number)
 
-    def take_early(self) -> list[PendingHook]:
-        """Remove and return the on-commit hooks that have `is_early` set."""
-        with self._lock:
-            hooks = self._pending["on_commit"]
-            early = [hook for hook in hooks if hook.is_early]
-            hooks[:] = [hook for hook in hooks if not hook.is_early]
-        return early
+    def drain_early(self) -> Iterator[PendingHook]:
+        """Yield the early hooks. Each is removed once the caller has run it, so an interrupted loop can start again."""
+        hooks = self._pending["on_commit"]
+        for hook in [hook for hook in hooks if hook.is_early]:
+            yield hook
+            with self._lock:
+                hooks.remove(hook)
 
     def savepoint(self) -> Callable[[], None]:
         """Return a function that discards whatever is added from now on."""

@@ -407,7 +407,7 @@ class Scope:
 
     def early_hooks_gen(self) -> OpGen[None]:
         """Call the on-commit hooks that the next holder of a lock depends on, and log any exceptions."""
-        for hook in self.hooks.take_early():
+        for hook in self.hooks.drain_early():
             yield from self._new_hook_runner().call_and_log_gen("on_commit", hook)
 
     def outcome_hooks_gen(self, is_committed: bool | None) -> OpGen[None]:

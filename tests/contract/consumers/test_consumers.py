@@ -231,6 +231,33 @@ def test_a_replayed_event_is_unparked_before_the_locks_are_released(
     assert (states, group.parked()) == (["held"], [])
 
 
+@pytest.mark.parametrize("interrupts", [1, 2])
+def test_an_interrupted_unparking_is_resumed_once_and_then_logged(
+    interrupts: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    unpark_gen = consumer_groups._GroupBase._unpark_gen
+    errors = [KeyboardInterrupt() for _ in range(interrupts)]
+
+    def interrupted_gen(self: Any, position: int) -> Any:
+        if errors:
+            raise errors.pop()
+        yield from unpark_gen(self, position)
+
+    with coordlib.local() as cluster:
+        positions = [park(cluster), park(cluster)]
+        group = cluster.consumer_group("mails", {"Paid": id})
+        called = []
+        monkeypatch.setattr(consumer_groups._GroupBase, "_unpark_gen", interrupted_gen)
+        with pytest.raises(KeyboardInterrupt), cluster.transaction():
+            cluster.on_commit(lambda: called.append(True))
+            for position in positions:
+                group.replay(position)
+        parked = [event.position for event in group.parked()]
+    logged = [position for position in positions if f"event {position} of group 'mails' is dropped" in caplog.text]
+    assert (parked, logged, called) == (([], [], [True]) if interrupts == 1 else (positions, positions, []))
+    assert ("the hooks of a transaction are not called" in caplog.text) == (interrupts == 2)
+
+
 def test_a_replay_does_not_add_a_write_to_a_transaction_that_has_none(cluster: coordlib.Cluster) -> None:
     """A write would keep a single database from committing in one phase."""
     position = park(cluster)
