@@ -166,7 +166,7 @@ class _GroupBase(Runner):
         if type(position) is not int:
             raise UsageError(f"position must be the position of a parked event; got {position!r}")
         if self._is_replayed_in_transaction(position):
-            self._defer_unparking(position)  # a write at this point would make the commit conflict
+            self._defer_unparking(position)  # unparking it now would cause a conflict at commit time
         else:
             yield from self._unpark_gen(position)
 
@@ -181,7 +181,7 @@ class _GroupBase(Runner):
         return scope is not None and scope.hooks.is_reserved(self._name_of_unparking(position))
 
     def _name_of_unparking(self, position: int) -> str:
-        """Return the name that a transaction reserves when it replays an event. It also appears in the log."""
+        """Describe the unparking of an event, for use in log messages and as the key for `Hooks.reserve`."""
         return f"unparking event {position} of group {self.name!r}"
 
 
@@ -221,9 +221,9 @@ class ConsumerGroup(_GroupBase, ThreadRunner):
 
     def parked(self) -> list[ParkedEvent]:
         """
-        Return the events that were parked because all their attempts failed, oldest first.
+        Return the events that were parked after exhausting their retries, oldest first.
 
-        In a transaction, this omits the events that the transaction has replayed.
+        Events that the current transaction has already replayed are left out.
         """
         return self._node.run(self._parked_gen(), "consumers.parked", self.name)
 
@@ -251,8 +251,8 @@ class ConsumerGroup(_GroupBase, ThreadRunner):
         """
         Remove the event at `position` from the parked events without processing it.
 
-        The event remains in its stream. A rollback does not undo this, unless the same transaction has replayed the
-        event.
+        The event remains in its stream. The call takes effect immediately, even in a transaction. If that transaction
+        has replayed the event, however, the event is only removed on commit.
         """
         self._node.run(self._discard_gen(position), "consumers.discard", self.name)
 
@@ -283,7 +283,7 @@ class AsyncConsumerGroup(_GroupBase, TaskRunner):
         return await self._node.arun(self._wait_gen(position, timeout), "consumers.wait", self.name)
 
     async def parked(self) -> list[ParkedEvent]:
-        """Return the events that were parked because all their attempts failed, oldest first."""
+        """Return the events that were parked after exhausting their retries, oldest first."""
         return await self._node.arun(self._parked_gen(), "consumers.parked", self.name)
 
     async def replay(self, position: int) -> None:

@@ -49,8 +49,8 @@ class PendingHook:
         in_thread: A function such as `asyncio.to_thread`, through which a coroutine must call the hook if it blocks or
             needs a particular thread.
         message: The name of the message that the hook publishes, or "" for a hook of the application.
-        is_early: True for an on-commit hook that completes the transaction's own changes. The initiator calls it before
-            it releases its locks, so that their next holder sees the result. It must be idempotent.
+        is_early: True for an on-commit hook that completes the transaction's own changes. It runs before the locks are
+            released, so that their next holder sees its effects. It must be idempotent.
     """
 
     function: Hook
@@ -86,7 +86,7 @@ class Hooks:
         self._reserved: set[str] = set()
 
     def reserve(self, name: str) -> bool:
-        """Reserve `name` for something that is to happen at the commit. Return False if it is already reserved."""
+        """Reserve `name` for an action that will run at commit time. Return False if it is already reserved."""
         with self._lock:
             is_free = name not in self._reserved
             self._reserved.add(name)

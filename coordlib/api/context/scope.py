@@ -406,7 +406,7 @@ class Scope:
         self.check_sessions()
 
     def early_hooks_gen(self) -> OpGen[None]:
-        """Call the on-commit hooks that the next holder of a lock depends on, and log any exceptions."""
+        """Call the on-commit hooks that must run before the locks are released, and log any exceptions."""
         for hook in self.hooks.drain_early():
             yield from self._new_hook_runner().call_and_log_gen("on_commit", hook)
 

@@ -269,10 +269,10 @@ class TransactionInitiator:
 
     @property
     def _is_committed(self) -> bool | None:
-        """The outcome for which hooks are called, or None if it is unknown."""
+        """Whether the transaction counts as committed for its hooks, or None if the outcome is unknown."""
         if self.record.request_error is not None:
-            # A web framework has turned a view's exception into a response. If the view wrote nothing, the record says
-            # COMMITTED, but the on-commit hooks of a failed request must not run.
+            # The view raised an exception, which the web framework turned into a response. A failed request must not
+            # run its on-commit hooks, even though its record is marked COMMITTED if it wrote nothing.
             return False
         return None if self.record.outcome is None else self.record.outcome is State.COMMITTED
 
