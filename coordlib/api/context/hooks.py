@@ -27,7 +27,7 @@ from coordlib.operations.aio import running_loop
 from coordlib.txn.frameworks import InThread, Origin
 from coordlib.txn.work import Work
 
-__all__ = ["Hook", "Hooks", "Moment", "PendingHook", "check_hook", "start_hook"]
+__all__ = ["Hook", "Hooks", "Moment", "PendingHook", "check_hook", "start_hook", "warn_dropped"]
 
 log = logging.getLogger("coordlib")
 
@@ -117,7 +117,7 @@ class Hooks:
         else:
             waiter.set_result(bool(self._work.has_committed))
             if name and not self._work.has_committed:
-                _log_dropped(name, "its transaction has already ended here without committing anything")
+                warn_dropped(name, "its transaction has already ended here without committing anything")
         return waiter
 
     def _append(self, items: list[T], item: T) -> bool:
@@ -157,7 +157,7 @@ class Hooks:
         message_names = [hook.message for hook in self._pending["on_commit"]]
         for name in message_names + self._waiter_names:
             if name:
-                _log_dropped(name, why)
+                warn_dropped(name, why)
 
     def take(self, moment: Moment) -> list[PendingHook]:
         """Remove and return the hooks for `moment`, in the order in which the application has registered them."""
@@ -192,7 +192,7 @@ class Hooks:
         return roll_back
 
 
-def _log_dropped(name: str, why: str) -> None:
+def warn_dropped(name: str, why: str) -> None:
     log.warning("%s is dropped, because %s", name, why, extra={"event": "transaction.dropped"})
 
 

@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from coordlib.api.base import Node
 from coordlib.api.context.hook_runner import HookRunner
-from coordlib.api.context.hooks import Hook, Hooks, Moment, PendingHook, check_hook
+from coordlib.api.context.hooks import Hook, Hooks, Moment, PendingHook, check_hook, warn_dropped
 from coordlib.api.context.savepoints import Savepoints
 from coordlib.api.context.variables import capture_variables
 from coordlib.api.context.write_buffer import WriteBuffer
@@ -407,8 +407,12 @@ class Scope:
 
     def early_hooks_gen(self) -> OpGen[None]:
         """Call the on-commit hooks that must run before the locks are released, and log any exceptions."""
+        is_ok = True
         for hook in self.hooks.drain_early():
-            yield from self._new_hook_runner().call_and_log_gen("on_commit", hook)
+            if is_ok:
+                is_ok = yield from self._new_hook_runner().call_and_log_gen("on_commit", hook)
+            else:  # during an outage, each of the remaining hooks would also wait for its timeout
+                warn_dropped(hook.message, "an earlier write after the same commit failed")
 
     def outcome_hooks_gen(self, is_committed: bool | None) -> OpGen[None]:
         """

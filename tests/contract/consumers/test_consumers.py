@@ -258,6 +258,27 @@ def test_an_interrupted_unparking_is_resumed_once_and_then_logged(
     assert ("the hooks of a transaction are not called" in caplog.text) == (interrupts == 2)
 
 
+def test_unparking_stops_at_the_first_failure(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    attempted = []
+
+    def fail(self: Any, position: int) -> Any:
+        attempted.append(position)
+        raise coordlib.NoQuorum("down")
+
+    with coordlib.local() as cluster:
+        first, second = park(cluster), park(cluster)
+        group = cluster.consumer_group("mails", {"Paid": id})
+        monkeypatch.setattr(consumer_groups._GroupBase, "_unpark_gen", fail)
+        with cluster.transaction():
+            group.replay(first)
+            group.replay(second)
+    assert attempted == [first]
+    assert f"event {first} of group 'mails' could not be published" in caplog.text
+    assert f"event {second} of group 'mails' is dropped" in caplog.text
+
+
 def test_a_replay_does_not_add_a_write_to_a_transaction_that_has_none(cluster: coordlib.Cluster) -> None:
     """A write would keep a single database from committing in one phase."""
     position = park(cluster)
