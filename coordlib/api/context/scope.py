@@ -410,7 +410,11 @@ class Scope:
         is_ok = True
         for hook in self.hooks.drain_early():
             if is_ok:
-                is_ok = yield from self._new_hook_runner().call_and_log_gen("on_commit", hook)
+                # Try twice. Even in a healthy cluster, a signal handler or a pause of the process can fail one attempt.
+                runner = self._new_hook_runner()
+                is_ok = yield from runner.call_and_log_gen("on_commit", hook)
+                if not is_ok:
+                    is_ok = yield from runner.call_and_log_gen("on_commit", hook)
             else:  # during an outage, each of the remaining hooks would also wait for its timeout
                 warn_dropped(hook.message, "an earlier write after the same commit failed")
 

@@ -258,7 +258,28 @@ def test_an_interrupted_unparking_is_resumed_once_and_then_logged(
     assert ("the hooks of a transaction are not called" in caplog.text) == (interrupts == 2)
 
 
-def test_unparking_stops_at_the_first_failure(
+def test_unparking_survives_single_failures(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A signal handler may raise an ordinary exception, as Celery's soft time limit does."""
+    unpark_gen = consumer_groups._GroupBase._unpark_gen
+    attempted = set()
+
+    def fail_once_gen(self: Any, position: int) -> Any:
+        if position not in attempted:
+            attempted.add(position)
+            raise RuntimeError("time limit")
+        yield from unpark_gen(self, position)
+
+    with coordlib.local() as cluster:
+        positions = [park(cluster), park(cluster)]
+        group = cluster.consumer_group("mails", {"Paid": id})
+        monkeypatch.setattr(consumer_groups._GroupBase, "_unpark_gen", fail_once_gen)
+        with cluster.transaction():
+            for position in positions:
+                group.replay(position)
+        assert (attempted, group.parked()) == (set(positions), [])
+
+
+def test_unparking_stops_after_two_failures_in_a_row(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     attempted = []
@@ -274,7 +295,7 @@ def test_unparking_stops_at_the_first_failure(
         with cluster.transaction():
             group.replay(first)
             group.replay(second)
-    assert attempted == [first]
+    assert attempted == [first, first]
     assert f"event {first} of group 'mails' could not be published" in caplog.text
     assert f"event {second} of group 'mails' is dropped" in caplog.text
 
