@@ -21,6 +21,7 @@ import logging
 import sys
 import threading
 import weakref
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar, Token
@@ -436,10 +437,13 @@ class Scope:
         if is_in_request:
             # Leave the request, or the messages that a hook sends would depend on this transaction's outcome too.
             _update_context(request=None)
+        remaining = deque(self.hooks.take(moment))
         try:
-            for hook in self.hooks.take(moment):
-                yield from self._new_hook_runner().call_and_log_gen(moment, hook)
+            while remaining:
+                yield from self._new_hook_runner().call_and_log_gen(moment, remaining.popleft())
         finally:
+            for hook in remaining:
+                warn_dropped(hook.message or f"an {moment} hook", "an earlier hook was interrupted")
             self.hooks.wake_waiters(is_committed=is_committed)
             if is_in_request:
                 _update_context(request=self)

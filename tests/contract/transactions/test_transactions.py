@@ -13,6 +13,7 @@ import pytest
 import coordlib
 from coordlib import Put
 from coordlib.api.base import ask_gen
+from coordlib.api.context.deferral import defer
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.errors import (
     FlavourError,
@@ -277,6 +278,25 @@ def test_a_forked_child_cannot_use_the_transaction_of_its_parent(cluster: coordl
         stock["a"] = 1
         in_child(child)
     assert stock.snapshot() == {"a": 1}
+
+
+def test_hooks_and_messages_that_an_interrupt_skips_are_logged(
+    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    def interrupt() -> None:
+        raise KeyboardInterrupt
+
+    seen = []
+    with pytest.raises(KeyboardInterrupt), cluster.transaction() as tx:
+        defer("the invoice", lambda: seen.append("invoice"))
+        tx.on_commit(interrupt)
+        defer("the receipt", lambda: seen.append("receipt"))
+        tx.on_commit(lambda: seen.append("hook"))
+    assert seen == ["invoice"]
+    assert [message for message in caplog.messages if "dropped" in message] == [
+        "the receipt is dropped, because an earlier hook was interrupted",
+        "an on_commit hook is dropped, because an earlier hook was interrupted",
+    ]
 
 
 def test_before_commit_hooks_can_write_or_abort_and_errors_in_later_hooks_are_logged(
