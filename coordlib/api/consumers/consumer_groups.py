@@ -251,8 +251,8 @@ class ConsumerGroup(_GroupBase, ThreadRunner):
         """
         Remove the event at `position` from the parked events without processing it.
 
-        The event remains in its stream. The call takes effect immediately, even in a transaction. If that transaction
-        has replayed the event, however, the event is only removed on commit.
+        The event remains in its stream. The call takes effect immediately, even in a transaction, unless that
+        transaction has already replayed the event. In that case, it takes effect on commit.
         """
         self._node.run(self._discard_gen(position), "consumers.discard", self.name)
 

@@ -48,7 +48,7 @@ class HookRunner:
         self._is_in_transaction = is_in_transaction
 
     def call_and_log_gen(self, moment: Moment, hook: PendingHook) -> OpGen[bool]:
-        """Call a hook or publish a message after the outcome. If that fails, log the error and return False."""
+        """Call a hook or publish a message, and return whether it succeeded. Errors are logged, not raised."""
         try:
             if hook.message:  # the name of the message to publish, or "" for a hook of the application
                 yield from self._node.instruments.measure(self._publish_gen(hook), "transactions.publish")

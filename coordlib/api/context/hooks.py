@@ -8,8 +8,8 @@ The list of everything that waits for the end of a transaction. Each transaction
 This module stores them, and `hook_runner` calls the hooks. The outcome comes from `Work`, the commit protocol's record
 of the transaction. `Work.has_committed` is None until this process has finished its part, and then True or False.
 
-Invariant: whatever `Hooks` has accepted runs only for its outcome, and at most once, except that an early hook runs
-again if it was interrupted. Other threads may add to it until that outcome is known.
+Invariant: a hook runs only for the outcome that it was registered for, and at most once. The exception is an early
+hook, which is retried if it fails or is interrupted. Other threads may add hooks until the outcome is known.
 """
 
 from __future__ import annotations
@@ -170,7 +170,7 @@ class Hooks:
         return sorted(hooks, key=lambda hook: hook.origin.number)
 
     def drain_early(self) -> Iterator[PendingHook]:
-        """Yield the early hooks. Each is removed once the caller has run it, so an interrupted loop can start again."""
+        """Yield the early hooks, removing each one only after it has run, so that an interrupted caller can resume."""
         hooks = self._pending["on_commit"]
         for hook in [hook for hook in hooks if hook.is_early]:
             yield hook

@@ -269,10 +269,10 @@ class TransactionInitiator:
 
     @property
     def _is_committed(self) -> bool | None:
-        """Whether the transaction counts as committed for its hooks, or None if the outcome is unknown."""
+        """True if the on-commit hooks should run, False for the on-abort hooks, or None if the outcome is unknown."""
         if self.record.request_error is not None:
-            # The view raised an exception, which the web framework turned into a response. A failed request must not
-            # run its on-commit hooks, even though its record is marked COMMITTED if it wrote nothing.
+            # The view raised an exception, which the web framework turned into a response. If the view wrote nothing,
+            # the record is still marked COMMITTED, but a failed request must not run its on-commit hooks.
             return False
         return None if self.record.outcome is None else self.record.outcome is State.COMMITTED
 
