@@ -310,12 +310,12 @@ class TransactionInitiator:
             self.record.reservations.release()
             self.record.conclude(has_committed=False)
             self.locks.abandon()
-            if self._is_committed and self.scope.hooks.need_outcome:
+            if self._is_committed is not False and self.scope.hooks.need_outcome:
                 log.warning(
-                    "the hooks of a transaction are not called, because it was interrupted after its commit",
+                    "the hooks of a transaction are not called, because it was interrupted during its commit",
                     extra={"event": "transaction.hook-failed"},
                 )
-                self.scope.hooks.log_dropped("its transaction was interrupted after the commit")
+                self.scope.hooks.log_dropped("its transaction was interrupted during the commit")
         if self._reports_itself:
             self.end_measurement()
 

@@ -700,6 +700,28 @@ async def test_each_task_has_its_own_transaction(cluster: coordlib.AsyncCluster)
     assert await accounts.snapshot() == {"a": 95, "b": 105}
 
 
+async def test_hooks_are_not_skipped_silently_if_a_commit_is_cancelled_repeatedly(
+    cluster: coordlib.AsyncCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Under anyio, a task is cancelled again at every `await`, including the one that releases its locks."""
+    seen = []
+
+    def keep_cancelling() -> None:
+        if task.cancel():
+            asyncio.get_running_loop().call_soon(keep_cancelling)
+
+    async def work() -> None:
+        async with cluster.transaction() as tx, cluster.lock("stock"):
+            await cluster.map("stock").put("a", 1)
+            tx.before_commit(keep_cancelling)
+            tx.on_commit(lambda: seen.append("committed"))
+
+    task = asyncio.create_task(work())
+    await asyncio.wait([task])
+    assert task.cancelled()
+    assert len(seen) + caplog.text.count("the hooks of a transaction are not called") == 1
+
+
 async def test_a_cancelled_task_rolls_back(cluster: coordlib.AsyncCluster) -> None:
     stock, orders = cluster.map("stock"), cluster.resource(Store("orders"))
     has_started = asyncio.Event()
