@@ -15,6 +15,7 @@ from functools import partial
 
 from coordlib.api.base import Node, ensure_running
 from coordlib.api.context.deferral import deferring_scope
+from coordlib.api.context.hooks import warn_dropped
 from coordlib.api.context.lookup import check_for_escape, current_scope
 from coordlib.api.context.ranks import promote_lock_holder, rank_initiator
 from coordlib.api.context.retry_queue import RetryTicket
@@ -310,7 +311,10 @@ class TransactionInitiator:
             self.record.reservations.release()
             self.record.conclude(has_committed=False)
             self.locks.abandon()
-            if self._is_committed is not False and self.scope.hooks.need_outcome:
+            if self._is_committed is False:
+                for _ in self.scope.hooks.take("on_abort"):
+                    warn_dropped("an on_abort hook", "its transaction was interrupted or abandoned")
+            elif self.scope.hooks.need_outcome:
                 log.warning(
                     "the hooks of a transaction are not called, because it was interrupted during its commit",
                     extra={"event": "transaction.hook-failed"},

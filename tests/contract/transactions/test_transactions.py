@@ -700,8 +700,9 @@ async def test_each_task_has_its_own_transaction(cluster: coordlib.AsyncCluster)
     assert await accounts.snapshot() == {"a": 95, "b": 105}
 
 
-async def test_hooks_are_not_skipped_silently_if_a_commit_is_cancelled_repeatedly(
-    cluster: coordlib.AsyncCluster, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("phase", ["block", "commit"])
+async def test_hooks_are_not_skipped_silently_if_a_task_is_cancelled_repeatedly(
+    phase: str, cluster: coordlib.AsyncCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Under anyio, a task is cancelled again at every `await`, including the one that releases its locks."""
     seen = []
@@ -715,11 +716,16 @@ async def test_hooks_are_not_skipped_silently_if_a_commit_is_cancelled_repeatedl
             await cluster.map("stock").put("a", 1)
             tx.before_commit(keep_cancelling)
             tx.on_commit(lambda: seen.append("committed"))
+            tx.on_abort(lambda: seen.append("aborted"))
+            if phase == "block":
+                keep_cancelling()
+                await asyncio.Event().wait()
 
     task = asyncio.create_task(work())
     await asyncio.wait([task])
     assert task.cancelled()
-    assert len(seen) + caplog.text.count("the hooks of a transaction are not called") == 1
+    warning = "an on_abort hook is dropped" if phase == "block" else "the hooks of a transaction are not called"
+    assert len(seen) + caplog.text.count(warning) == 1
 
 
 async def test_a_cancelled_task_rolls_back(cluster: coordlib.AsyncCluster) -> None:
