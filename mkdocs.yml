@@ -122,6 +122,7 @@ nav:
       - reference/web-services.md
       - Side effects: reference/side-effects.md
       - Locked tables: reference/row-locks.md
+      - Stopping: reference/stopping.md
       - Operations and spans: reference/operations.md
       - Caveats: reference/caveats.md
       - reference/patches.md

@@ -29,10 +29,10 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Collection, Iterator, Set
-from contextvars import Context, ContextVar
+from contextvars import ContextVar
 from enum import Enum, IntEnum, auto
 from typing import Final, Self
-from weakref import WeakSet, ref
+from weakref import ref
 
 from coordlib.api.owners import (
     Owner,
@@ -102,7 +102,7 @@ class _Phase(IntEnum):
 def closing_error(what: str) -> ClusterClosed:
     return ClusterClosed(
         f"{what} was refused, because the cluster object is closing and accepts no new work. "
-        "docs/guide/lifecycle.md explains which threads and tasks count as work in progress"
+        "docs/reference/stopping.md explains which threads and tasks count as work in progress"
     )
 
 
@@ -120,12 +120,14 @@ class Activity:
         may_help: During closing, this activity is admitted while earlier work of one of these kinds is running.
 
     Attributes:
+        advice: How the application can make such work finish sooner, for the log of a `close()` that has to wait.
         loop: The event loop that runs a coroutine for which the owner is waiting, if any. The work cannot finish while
             that loop is blocked.
         origin: Set by the record if the activity begins during closing.
         is_admitted_for_handler: True for a lock that was admitted only because a handler was running.
     """
 
+    advice = ""
     loop: asyncio.AbstractEventLoop | None = None
     origin = _Origin.EARLIER
     is_admitted_for_handler = False
@@ -147,7 +149,6 @@ class Activity:
         self._record = record
         self._expires_ms = expires_ms
         self._gtid = gtid
-        self._outer = _entered.get()
 
     def begin(self) -> None:
         """Add this activity to the record and enter it. Raise `ClusterClosed` if the record refuses it."""
@@ -190,15 +191,6 @@ class Activity:
         """True if, during closing, this activity keeps the period of admission open while it runs."""
         return self.origin is _Origin.EARLIER or self.is_admitted_for_handler
 
-    def is_entered_in(self, context: Context) -> bool:
-        return ref(self) in context.get(_entered, ())
-
-    @property
-    def has_nested_work(self) -> bool:
-        """True if work that began inside this activity is running, possibly in another thread or task."""
-        nested = [other for other in self._record if ref(self) in other._outer]
-        return any(other.is_running and not other.is_idle_leadership for other in nested)
-
     # -- what `Activities` asks while it is stopping; subclasses override these to report the state of their work
 
     @property
@@ -239,14 +231,6 @@ class Activity:
         owner = self._owner()
         return owner is not None and not has_finished(owner) and runs_in_parallel(owner)
 
-    @property
-    def is_idle_leadership(self) -> bool:
-        """True for the grant of an election, unless the leader may have work in progress besides the caller's wait."""
-        return False
-
-    def mark_caller_idle(self) -> None:
-        """Record that the current thread or task is waiting for a change or an event."""
-
     def is_overdue(self, now_ms: int) -> bool:
         return now_ms >= self._expires_ms
 
@@ -284,13 +268,9 @@ class Activities:
     * `wait_for_outcomes` refuses nothing. It is for a web server that stops in a process that may continue.
     * `stop_handlers` refuses new handlers. It is for a web server that was told to terminate.
     * `drain` refuses all new work except hooks and admitted work. It is for `close()`.
-
-    Attributes:
-        closing_tasks: The tasks that have awaited `close()`, and so are not doing a leader's work.
     """
 
     def __init__(self, clock: Callable[[], int]) -> None:
-        self.closing_tasks = WeakSet[Owner]()
         self._clock = clock
         self._phase = _Phase.OPEN
         self._all: dict[Activity, None] = {}  # an ordered set, which is copied before iteration
@@ -371,24 +351,6 @@ class Activities:
         """Raise `ClusterClosed` for the work `what`, unless the caller may begin new work."""
         if not self.accepts(ActivityKind.APPLICATION):
             raise closing_error(what)
-
-    def check_leader_may_wait(self) -> None:
-        """
-        Raise `ClusterClosed` if closing has begun and the caller is a leader with no other work in progress.
-
-        Iterators call this before each poll, because a leader cannot check `should_stop` while it waits for an item.
-        The error usually ends the election block, so it is withheld while the leader's other threads or tasks are busy.
-        """
-        if not self.is_closing:
-            return
-        enclosing = self.enclosing()
-        for activity in enclosing:
-            activity.mark_caller_idle()
-        if enclosing and all(activity.is_idle_leadership for activity in enclosing):
-            raise ClusterClosed(
-                "the cluster object is closing, so this leader has stopped waiting for changes and events. "
-                "Leave the election, so that another process can take over"
-            )
 
     def enclosing(self) -> list[Activity]:
         """
@@ -471,13 +433,15 @@ class Activities:
                 return
             waited = time.monotonic() - began
             if waited >= timeout_seconds:
-                message = "stopping without waiting any longer for %s, after %g s"
-                log.warning(message, _describe(unfinished), timeout_seconds, extra={"event": "cluster.close-timeout"})
+                message = "stopping without waiting any longer for %s, after %g s%s"
+                extra = {"event": "cluster.close-timeout"}
+                log.warning(message, _describe(unfinished), timeout_seconds, _advice_on(unfinished), extra=extra)
                 return
             if waited >= QUIET_SECONDS and not has_logged:
                 has_logged = True
-                message = "waiting for %s before stopping"
-                log.warning(message, _describe(unfinished), extra={"event": "cluster.close-waiting"})
+                message = "waiting for %s before stopping%s"
+                extra = {"event": "cluster.close-waiting"}
+                log.warning(message, _describe(unfinished), _advice_on(unfinished), extra=extra)
             time.sleep(POLL_SECONDS)
 
     def _able_to_finish(self) -> list[Activity]:
@@ -526,3 +490,8 @@ def _describe(activities: list[Activity]) -> str:
     if len(descriptions) > LISTED_MAX:
         text += " and more"
     return text
+
+
+def _advice_on(activities: list[Activity]) -> str:
+    """Return the advice of the first activity that has any, as a suffix for a log message."""
+    return next((f". {activity.advice}" for activity in activities if activity.advice), "")

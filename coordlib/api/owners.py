@@ -12,15 +12,7 @@ from typing import Any, TypeAlias
 
 from coordlib.operations.aio import asyncio, running_loop
 
-__all__ = [
-    "Owner",
-    "current_owner",
-    "describe_owner",
-    "has_finished",
-    "loop_runs_in_parallel",
-    "other_tasks",
-    "runs_in_parallel",
-]
+__all__ = ["Owner", "current_owner", "describe_owner", "has_finished", "loop_runs_in_parallel", "runs_in_parallel"]
 
 Owner: TypeAlias = "threading.Thread | asyncio.Task[Any]"
 
@@ -29,13 +21,6 @@ def current_owner() -> Owner:
     """Return the current asyncio task, or the current thread if no task is running."""
     task = asyncio.current_task() if running_loop() is not None else None
     return task or threading.current_thread()
-
-
-def other_tasks() -> list[asyncio.Task[Any]]:
-    """Return the unfinished tasks of this thread's running event loop, except for the current one."""
-    if running_loop() is None:
-        return []
-    return [task for task in asyncio.all_tasks() if task is not asyncio.current_task()]
 
 
 def describe_owner(owner: Owner) -> str:

@@ -13,12 +13,13 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncIterator, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import Any, Generic, Self, TypeVar
 
 from coordlib.api.base import AsyncBlock, Node
 from coordlib.api.feeds.feed import Feed
-from coordlib.errors import CoordError
+from coordlib.api.locks.grants import Grant, notifying_on_stop
+from coordlib.errors import ClusterClosed, CoordError, NoQuorum, UsageError
 from coordlib.operations.request import FOREVER_MS, OpGen
 
 __all__ = ["AsyncFeedIterator", "FeedIterator", "FeedIteratorBase"]
@@ -38,6 +39,8 @@ class FeedIteratorBase(Generic[T]):
             revision or position.
     """
 
+    _grant: Grant | None = None  # see `stop_with`
+
     def __init__(self, node: Node, feed: Feed, has_start: bool) -> None:
         self._node = node
         self._feed = feed
@@ -52,7 +55,54 @@ class FeedIteratorBase(Generic[T]):
         This method is thread-safe and idempotent.
         """
         self._is_closed = True
+        self._interrupt()
+
+    def stop_with(self, grant: Grant) -> Self:
+        """
+        Make the iteration end once `grant.should_stop` is true, and return this iterator.
+
+        Without this, a loop that is waiting for its next item keeps the lock or leadership until `Cluster.close` times
+        out::
+
+            with cluster.election("exporter") as grant, jobs.watch() as changes:
+                for change in changes.stop_with(grant):
+                    export(change)
+
+        The loop ends normally within about a second, even if more items are ready, so the code after it still runs.
+        That code must not assume that a particular item has arrived. If the grant was lost, the end of its block raises
+        `LockLost`. The iterator stays open and drops no item, so you can call this again with the next grant.
+
+        Raises:
+            UsageError: `grant` is not the grant of a lock or an election, or this is a watch with a callback.
+
+        .. versionadded:: 0.7
+        """
+        if not isinstance(grant, Grant):
+            raise UsageError(f"stop_with() takes the grant of a lock or an election; got {grant!r}")
+        self._grant = grant
+        return self
+
+    @property
+    def _has_ended(self) -> bool:
+        return self._is_closed or (self._grant is not None and self._grant.should_stop)
+
+    def _interrupt(self) -> None:
+        """Wake the thread or task that is waiting for an item, without blocking."""
         self._feed.interrupt(self._node)
+
+    @contextmanager
+    def _interruptible_wait(self) -> Iterator[None]:
+        """Interrupt the block's wait when the grant of `stop_with` should stop, because a poll outlasts an outage."""
+        grant = self._grant
+        if grant is None:
+            yield
+            return
+        try:
+            with notifying_on_stop(grant, self._interrupt):
+                yield
+        except (NoQuorum, ClusterClosed):
+            if not grant.should_stop:
+                raise
 
     # -- the start
 
@@ -113,29 +163,24 @@ class FeedIteratorBase(Generic[T]):
         return item
 
     def _wait_gen(self) -> OpGen[None]:
-        """Wait until an item is available or the iterator is closed."""
+        """Wait until an item is available or the iteration has ended."""
         yield from self._fetch_start_gen()
-        while not self._found and not self._is_closed:
-            self._node.activities.check_leader_may_wait()
+        while not self._found and not self._has_ended:
             yield from self._advance_gen()
 
     def _advance_gen(self) -> OpGen[None]:
         """Make one attempt to get items into `_found`."""
         return self._feed.fill_gen()
 
-    def _next_gen(self) -> OpGen[T | None]:
-        """Wait for the next item and return it, or return None if the iterator is closed."""
-        yield from self._wait_gen()
-        return None if self._is_closed else self._take()
-
 
 class FeedIterator(FeedIteratorBase[T], Iterator[T]):
     """A blocking iterator over a feed. Only one thread may use it at a time."""
 
     def __next__(self) -> T:
-        if not self._found and not self._is_closed:
-            self._node.run(self._wait_gen())
-        if self._is_closed:
+        if not self._found and not self._has_ended:
+            with self._interruptible_wait():
+                self._node.run(self._wait_gen())
+        if self._has_ended or not self._found:
             raise StopIteration
         return self._take()
 
@@ -155,12 +200,12 @@ class AsyncFeedIterator(FeedIteratorBase[T], AsyncIterator[T], AsyncBlock):
     """
 
     async def __anext__(self) -> T:
-        if self._found and not self._is_closed:
-            return self._take()
-        item = await self._node.arun(self._next_gen())
-        if item is None:
+        if not self._found and not self._has_ended:
+            with self._interruptible_wait():
+                await self._node.arun(self._wait_gen())
+        if self._has_ended or not self._found:
             raise StopAsyncIteration
-        return item
+        return self._take()
 
     async def __aenter__(self) -> Self:
         await self._node.arun(self._fetch_start_gen())

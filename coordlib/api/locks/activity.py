@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Protocol
-from weakref import WeakSet, ref
 
 from coordlib.api.activities import Activities, Activity, ActivityKind
 from coordlib.api.locks.deadlocks import LockClaim
-from coordlib.api.owners import Owner, current_owner, describe_owner, has_finished, other_tasks, runs_in_parallel
+from coordlib.api.owners import Owner, current_owner, describe_owner, has_finished, runs_in_parallel
 from coordlib.operations.request import SessionState, SessionView
 
 __all__ = ["LockActivity"]
@@ -20,6 +18,7 @@ class _AcquisitionView(LockClaim, Protocol):
 
     is_leadership: bool
     stop_checker: Owner | None  # the last thread or task that checked `grant.should_stop`
+    stop_listeners: list[Callable[[], None]]
 
     @property
     def session(self) -> SessionView: ...
@@ -47,21 +46,29 @@ class LockActivity(Activity):
       holders that check `should_stop`, even if they use a `with` block.
     """
 
-    _older_tasks: Collection[Owner] = ()
+    advice = (
+        "A holder should loop until grant.should_stop. If it iterates over a watch or a subscription, write "
+        "`for change in changes.stop_with(grant):`"
+    )
 
     def __init__(self, record: Activities, acquisition: _AcquisitionView) -> None:
         # Only a running handler admits new locks. If blocks did too, threads would keep locking while a holder stops.
         may_help = () if acquisition.is_leadership else (ActivityKind.HANDLER,)
         super().__init__(record, ActivityKind.APPLICATION, acquisition.name, may_help=may_help)
         self._acquisition = acquisition
-        self._busy: set[ref[Owner]] = set()  # not a `WeakSet`, which cannot be copied while another thread adds to it
-        if acquisition.is_leadership:
-            self.enter()  # for `has_nested_work` and `_has_other_tasks`
 
-    def mark_granted(self) -> None:
-        """Record which tasks already exist when an election is won, because they cannot be the leader's jobs."""
-        if self._acquisition.is_leadership:
-            self._older_tasks = WeakSet(other_tasks())
+    def end(self) -> None:
+        """Remove this activity from the record, because the lock has been released or lost."""
+        super().end()
+        self._notify_stop_listeners()
+
+    def ask_to_stop(self) -> None:
+        if self._record.is_closing:  # holders continue if only the handlers are being stopped
+            self._notify_stop_listeners()
+
+    def _notify_stop_listeners(self) -> None:
+        for listener in self._acquisition.stop_listeners.copy():
+            listener()
 
     @property
     def _live_stop_checker(self) -> Owner | None:
@@ -106,30 +113,6 @@ class LockActivity(Activity):
         # generator, which another task can continue.
         owner = self.owner
         return owner is not None and runs_in_parallel(owner)
-
-    @property
-    def is_idle_leadership(self) -> bool:
-        if not self._acquisition.is_leadership or self.has_nested_work or self._has_other_tasks:
-            return False
-        workers = [reference() for reference in self._busy.copy()]
-        return all(worker is None or has_finished(worker) for worker in workers)
-
-    @property
-    def _has_other_tasks(self) -> bool:
-        """True if another task is the leader's or has work in progress. After an error, a `TaskGroup` may cancel it."""
-        tasks = {task for task in other_tasks() if task not in self._record.closing_tasks}
-        if any(activity.is_running and activity.owner in tasks for activity in self._record):
-            return True
-        if sys.version_info >= (3, 12):
-            return any(self.is_entered_in(task.get_context()) for task in tasks)
-        return any(task not in self._older_tasks for task in tasks)  # Python 3.11 does not reveal a task's context
-
-    def mark_caller_busy(self) -> None:
-        """Record that the current thread or task checks `should_stop`, so it can be expected to stop by itself."""
-        self._busy.add(ref(current_owner(), self._busy.discard))
-
-    def mark_caller_idle(self) -> None:
-        self._busy.discard(ref(current_owner()))
 
     def depends_on(self, others: Collection[Activity]) -> bool:
         """Return True if this request for the lock cannot be granted until one of `others` releases a lock."""

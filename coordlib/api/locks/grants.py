@@ -11,7 +11,8 @@ SUSPENDED and LOST come from Apache Curator, the ZooKeeper client.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, Literal, NoReturn, Protocol
 
@@ -29,6 +30,7 @@ __all__ = [
     "GrantState",
     "GrantStateName",
     "cancel_task",
+    "notifying_on_stop",
 ]
 
 log = logging.getLogger("coordlib")
@@ -50,6 +52,7 @@ class _GrantSource(Protocol):
     """The part of an `Acquisition` that its grant uses."""
 
     name: str
+    stop_listeners: list[Callable[[], None]]
 
     @property
     def token(self) -> Token: ...
@@ -118,6 +121,8 @@ class Grant:
                 while not grant.should_stop:
                     sweep()
                     grant.sleep(60)
+
+        A loop over a watch or a subscription uses `Watch.stop_with` instead.
 
         While the cluster object is closing, the lock stays held and the cluster stays usable, so finish the step in
         progress and then release the lock. Once you have read this property, `Cluster.close` waits for that release, up
@@ -207,6 +212,17 @@ def cancel_task(grant: Grant) -> None:
     """
     if isinstance(grant, Grant):
         grant._acquisition.cancel_holders()
+
+
+@contextmanager
+def notifying_on_stop(grant: Grant, listener: Callable[[], None]) -> Iterator[None]:
+    """Call `listener` if `grant.should_stop` becomes true during the block. It may run anywhere, and must not block."""
+    listeners = grant._acquisition.stop_listeners
+    listeners.append(listener)
+    try:
+        yield
+    finally:
+        listeners.remove(listener)
 
 
 GrantCallback = Callable[[Grant], Any]

@@ -124,6 +124,9 @@ class _ReplicaWatchBase(WatchBase[K, V]):
         self._node.background.pop(self, None)
         self._replica.unwatch(self._contents, self._watcher)
 
+    def _interrupt(self) -> None:
+        """Do nothing, because `_wait_gen` wakes up every `CLOSE_CHECK_MS`, even during an outage."""
+
     def __del__(self) -> None:
         if hasattr(self, "_watcher"):  # the constructor may have raised
             self.close()
@@ -140,7 +143,7 @@ class _ReplicaWatchBase(WatchBase[K, V]):
         """Do nothing, because watches of eventual maps never reload and need not track the keys they reported."""
 
     def _wait_gen(self) -> OpGen[None]:
-        """Wait until `watcher.ready` has a change, or the watch is closed."""
+        """Wait until `watcher.ready` has a change, or the iteration has ended."""
         node = self._node
         replica = self._replica
         watcher = self._watcher
@@ -154,12 +157,11 @@ class _ReplicaWatchBase(WatchBase[K, V]):
             if watcher.ready:
                 complete()
 
-        while not watcher.ready and not self._is_closed:
+        while not watcher.ready and not self._has_ended:
             if replica_of(node) is not replica:
                 raise ForkedError(
                     "this watch was started before a fork or a restart and no longer receives changes: start a new one"
                 )
-            node.activities.check_leader_may_wait()
             # A `Join` step sends nothing. It passes itself to its callback, and waits until it is given a reply. At its
             # deadline it raises NoQuorum, which here only means that nothing has changed yet.
             with suppress(NoQuorum):

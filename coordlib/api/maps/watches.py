@@ -31,6 +31,7 @@ from coordlib.api.context.paging import scan_gen
 from coordlib.api.encoding.codec import Span, decode_key, encode_key
 from coordlib.api.feeds.feed import RETRY_SECONDS
 from coordlib.api.feeds.iterators import AsyncFeedIterator, FeedIterator, FeedIteratorBase
+from coordlib.api.locks.grants import Grant
 from coordlib.api.maps.changes import MapFeed, changes_query, check_callable, revision_gen, single_key_span
 from coordlib.api.owners import Owner, has_finished, runs_in_parallel
 from coordlib.errors import (
@@ -171,6 +172,14 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         self._node.background.pop(self, None)
         self._overdue_watches.discard(self)
         super().close()
+
+    def stop_with(self, grant: Grant) -> Self:
+        if self._owner is not None:
+            raise UsageError(
+                "stop_with() ends a loop, but this watch has a callback. Put the watch's `with` block inside the "
+                "lock's, and loop there until grant.should_stop"
+            )
+        return super().stop_with(grant)
 
     @property
     def revision(self) -> Revision:
@@ -496,8 +505,8 @@ class Watch(WatchBase[K, V], FeedIterator[Change[K, V]]):
             for change in watch:
                 print(change.value)
 
-    Iteration blocks until the next change arrives, and stops when `close()` is called. It raises ClusterClosed if the
-    cluster is closed, or earlier in an election block (see `Cluster.close`). After Ctrl-C or another error, iterating
+    Iteration blocks until the next change arrives, and stops when `close()` is called. Under a lock or an election,
+    use `stop_with`. Iteration raises ClusterClosed if the cluster is closed. After Ctrl-C or another error, iterating
     again resumes after the last change that was returned. A forked child resumes at the same point, independently of
     its parent, unless the map is eventual, in which case it gets a ForkedError.
 

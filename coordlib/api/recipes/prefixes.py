@@ -320,10 +320,9 @@ class _ObserverBase(FeedIteratorBase[T]):
         return found  # `_wait_gen` has already converted it
 
     def _wait_gen(self) -> OpGen[None]:
-        """Wait until there is a state that differs from the last one, or until the iterator is closed."""
+        """Wait until there is a state that differs from the last one, or until the iteration has ended."""
         cache = self._cache
-        while not self._next and not self._is_closed:
-            self._node.activities.check_leader_may_wait()
+        while not self._next and not self._has_ended:
             yield from cache.follow_gen(raise_no_quorum=True)
             if cache.is_loaded and not cache.feed.found:  # all fetched changes have been applied
                 state = self._state_of(cache.items)
@@ -343,8 +342,8 @@ class Observer(_ObserverBase[T], FeedIterator[T]):
 
     A slow consumer may skip intermediate states, but always receives the latest one and never goes back to an older
     one. Like a `Watch`, the iterator raises NoQuorum during an outage and can be resumed afterwards. It raises
-    ClusterClosed when the cluster is closed, or earlier in an election block (see `Cluster.close`). Only one thread at
-    a time may iterate, but any thread may call `close()` to stop the iteration.
+    ClusterClosed when the cluster is closed. Only one thread at a time may iterate, but any thread may call `close()`
+    to stop the iteration. Under a lock or an election, use `stop_with`.
 
     .. versionadded:: 0.1
     """
@@ -356,10 +355,3 @@ class AsyncObserver(_ObserverBase[T], AsyncFeedIterator[T]):
 
     .. versionadded:: 0.1
     """
-
-    async def __anext__(self) -> T:
-        # The inherited method takes None for the end of the iteration, but here None can be a state.
-        await self._node.arun(self._wait_gen())
-        if self._is_closed:
-            raise StopAsyncIteration
-        return self._take()

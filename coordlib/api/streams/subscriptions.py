@@ -190,8 +190,8 @@ class Subscription(_SubscriptionBase, FeedIterator[Event]):
             for event in events:
                 print(event.stream, event.type, event.data)
 
-    Iteration blocks until the next event arrives, and stops when `close()` is called. It raises ClusterClosed if the
-    cluster is closed, or earlier in an election block (see `Cluster.close`), and ForkedError in a forked child. After
+    Iteration blocks until the next event arrives, and stops when `close()` is called. Under a lock or an election,
+    use `stop_with`. Iteration raises ClusterClosed if the cluster is closed, and ForkedError in a forked child. After
     Ctrl-C or another error, iterating again resumes after the last event that was returned.
 
     An event that was appended in a transaction arrives only after all of that transaction's databases have committed,

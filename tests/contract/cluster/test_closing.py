@@ -10,14 +10,13 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
-from contextvars import copy_context
-from functools import partial
 from typing import Any
 
 import pytest
 
 import coordlib
 from coordlib.errors import ClusterClosed
+from coordlib.testing import Simulation
 from tests.support.locks import lose_session, run_simulated, wait_for_waiters
 from tests.support.programs import Background, until
 
@@ -293,7 +292,7 @@ def test_leaderships_and_scheduled_runs_are_never_admitted(start: Callable[[coor
             start(cluster)
 
 
-# -- leaders that are waiting for changes
+# -- holders that are waiting for changes
 
 ITERATORS: dict[str, Callable[[Any], Any]] = {
     "watch": lambda cluster: cluster.map("jobs").watch(),
@@ -303,20 +302,26 @@ ITERATORS: dict[str, Callable[[Any], Any]] = {
 }
 
 
+HOLDERS: dict[str, Callable[[Any], Any]] = {
+    "lock": lambda cluster: cluster.lock("a"),
+    "election": lambda cluster: cluster.election("e"),
+}
+
+
+@pytest.mark.parametrize("holder", HOLDERS)
 @pytest.mark.parametrize("kind", ITERATORS)
-def test_an_idle_leader_stops_waiting(kind: str) -> None:
+def test_a_loop_that_stops_with_its_grant_ends_normally_at_closing(kind: str, holder: str) -> None:
     def main(cluster: coordlib.Cluster) -> None:
         def close_later() -> None:
             time.sleep(5)
             cluster.close()
 
-        with cluster.election("e") as grant, ITERATORS[kind](cluster) as items:
+        with HOLDERS[holder](cluster) as grant, ITERATORS[kind](cluster) as items:
             began = time.monotonic()
             closing = Background(close_later)
-            with pytest.raises(ClusterClosed, match="this leader"):
-                list(items)
+            list(items.stop_with(grant))
             assert grant.state == "held"
-        assert time.monotonic() - began < 5 + 3  # in simulated time
+            assert 5 <= time.monotonic() - began < 5 + 1.1  # in simulated time
         closing.result()
 
     run_simulated(main)
@@ -324,179 +329,113 @@ def test_an_idle_leader_stops_waiting(kind: str) -> None:
 
 @pytest.mark.parametrize("shards", [1, 3])
 @pytest.mark.parametrize("kind", ITERATORS)
-def test_an_idle_leader_stops_waiting_beside_tasks_that_are_not_its_own(kind: str, shards: int) -> None:
+def test_a_task_that_stops_with_its_grant_can_finish_its_jobs_at_closing(kind: str, shards: int) -> None:
     async def main() -> None:
         async with coordlib.AsyncCluster.local(shards=shards) as cluster:
             is_leading = asyncio.Event()
 
-            async def lead() -> None:
-                async with cluster.election("e"), ITERATORS[kind](cluster) as items:
+            async def lead() -> str:
+                async with cluster.election("e") as grant, ITERATORS[kind](cluster) as items:
                     is_leading.set()
-                    async for _ in items:
+                    async for _ in items.stop_with(grant):
                         pass
+                    await cluster.map("results").put("a", 1)
+                    return str(grant.state)
 
             leader = asyncio.create_task(lead())
             await is_leading.wait()
-            closing = asyncio.create_task(cluster.close())  # as a signal handler does
-            with pytest.raises(ClusterClosed, match="this leader"):
-                await leader
-            await closing
+            await cluster.close(timeout=60)
+            assert await leader == "held"
 
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("nesting", ["election lock", "lock election", "election transaction", "transaction election"])
-def test_a_leader_keeps_waiting_in_the_middle_of_other_work(nesting: str) -> None:
-    with coordlib.local() as cluster, cluster.map("jobs").watch() as changes, ExitStack() as stack:
-        blocks: dict[str, Any] = {
-            "election": cluster.election("e"),
-            "lock": cluster.lock("a"),
-            "transaction": cluster.transaction(timeout=60),
-        }
-        cluster.map("jobs")["a"] = 1
-        for name in nesting.split():
-            stack.enter_context(blocks[name])
-        cluster.close(timeout=None, wait=False)
-        assert next(changes).key == "a"
+@pytest.mark.parametrize("cause", ["loss", "closing"])
+@pytest.mark.parametrize("kind", ITERATORS)
+def test_a_loop_stops_with_its_grant_even_if_no_member_answers(kind: str, cause: str) -> None:
+    """During an outage, a poll lasts for the whole request timeout."""
+    times: dict[str, float] = {}
+
+    def main(cluster: coordlib.Cluster) -> None:
+        def wait_for_stop() -> None:
+            if cause == "closing":
+                time.sleep(3)
+                cluster.close(wait=False)
+            grant.sleep(100)
+            times["should stop"] = time.monotonic()
+
+        with suppress(coordlib.LockLost), cluster.lock("a") as grant, ITERATORS[kind](cluster) as items:
+            times["holds"] = time.monotonic()
+            waiting = Background(wait_for_stop)
+            list(items.stop_with(grant))
+            times["ended"] = time.monotonic()
+            waiting.result()
+
+    with Simulation(1, members=1, session_ttl=10, request_timeout=60) as sim:
+        application = sim.start("c1", main)
+        sim.run_until(lambda: "holds" in times, seconds=60)
+        sim.run(1)
+        sim.isolate("c1")
+        sim.run_until(lambda: application.is_done, seconds=1000)
+    assert abs(times["ended"] - times["should stop"]) < 1.1  # in simulated time
 
 
-@pytest.mark.parametrize("job", ["lock", "transaction"])
-def test_a_leaders_watch_keeps_waiting_until_its_other_thread_has_finished_its_job(job: str) -> None:
-    has_begun = threading.Event()
-    may_finish = threading.Event()
+def test_a_loop_continues_with_the_next_grant_where_it_has_stopped(cluster: coordlib.Cluster) -> None:
+    jobs = cluster.map("jobs")
+    lock = cluster.lock("a")
+    seen = []
+    with jobs.watch() as changes:
+        jobs.update(a=1, b=2)
+        for _ in range(2):
+            grant = lock.acquire()
+            assert grant is not None
+            for change in changes.stop_with(grant):
+                seen.append((change.key, grant.state))
+                lock.release()
+    assert seen == [("a", "held"), ("b", "held")]
 
-    def work() -> None:
-        with cluster.lock("a") if job == "lock" else cluster.transaction(timeout=60):
-            has_begun.set()
-            may_finish.wait()
 
-    with coordlib.local() as cluster, cluster.election("e"), cluster.map("settings").watch() as changes:
-        worker = Background(partial(copy_context().run, work))
-        has_begun.wait()
-        cluster.close(timeout=60, wait=False)
-        cluster.map("settings")["a"] = 1
-        try:
+def test_a_loop_that_stops_with_its_grant_still_raises_in_an_outage_while_the_lock_is_held() -> None:
+    def main(cluster: coordlib.Cluster) -> None:
+        with cluster.lock("a") as grant, cluster.map("jobs").watch() as changes:
+            is_waiting.append(True)
+            with pytest.raises(coordlib.NoQuorum):
+                list(changes.stop_with(grant))
+
+    is_waiting: list[bool] = []
+    with Simulation(1, members=1, session_ttl=100) as sim:
+        application = sim.start("c1", main)
+        sim.run_until(lambda: bool(is_waiting), seconds=60)
+        sim.isolate("c1")
+        sim.run_until(lambda: application.is_done, seconds=1000)
+
+
+def test_stop_with_needs_a_grant_and_a_loop(cluster: coordlib.Cluster) -> None:
+    jobs = cluster.map("jobs")
+    with cluster.lock("a") as grant, jobs.watch() as changes, jobs.watch(on_change=print) as with_callback:
+        with pytest.raises(coordlib.UsageError, match="takes the grant"):
+            changes.stop_with(cluster.election("e").grant)  # type: ignore[arg-type]
+        with pytest.raises(coordlib.UsageError, match="has a callback"):
+            with_callback.stop_with(grant)
+
+
+@pytest.mark.parametrize("holder", HOLDERS)
+def test_a_plain_loop_keeps_waiting_and_closing_names_the_remedy(holder: str, caplog: pytest.LogCaptureFixture) -> None:
+    def main(cluster: coordlib.Cluster) -> None:
+        def write_later() -> None:
+            time.sleep(5)
+            cluster.map("jobs")["a"] = 1
+
+        with HOLDERS[holder](cluster) as grant, cluster.map("jobs").watch() as changes:
+            closing = Background(cluster.close)
+            writing = Background(write_later)
+            until(lambda: grant.should_stop)
             assert next(changes).key == "a"
-        finally:
-            may_finish.set()
-        worker.result()
-        with pytest.raises(ClusterClosed, match="this leader"):
-            next(changes)
+            writing.result()
+        closing.result()
 
-
-def test_a_leaders_watch_keeps_waiting_until_the_tasks_that_it_created_have_finished() -> None:
-    async def main() -> None:
-        async with (
-            coordlib.AsyncCluster.local() as cluster,
-            cluster.election("e"),
-            cluster.map("settings").watch() as changes,
-        ):
-            may_finish = asyncio.Event()
-            job = asyncio.create_task(may_finish.wait())
-            await cluster.close(timeout=60, wait=False)
-            await cluster.map("settings").put("a", 1)
-            assert (await anext(changes)).key == "a"
-            may_finish.set()
-            await job
-            with pytest.raises(ClusterClosed, match="this leader"):
-                await anext(changes)
-
-    asyncio.run(main())
-
-
-@pytest.mark.parametrize("job", ["lock", "transaction"])
-def test_a_leaders_watch_keeps_waiting_while_an_unrelated_task_has_work_in_progress(job: str) -> None:
-    """Both tasks may belong to one `TaskGroup`."""
-
-    async def main() -> None:
-        has_begun = asyncio.Event()
-        may_finish = asyncio.Event()
-
-        async def work() -> None:
-            async with cluster.lock("a") if job == "lock" else cluster.transaction(timeout=60):
-                has_begun.set()
-                await may_finish.wait()
-
-        async with coordlib.AsyncCluster.local() as cluster:
-            worker = asyncio.create_task(work())
-            await has_begun.wait()
-            async with cluster.election("e"), cluster.map("settings").watch() as changes:
-                await cluster.close(timeout=60, wait=False)
-                await cluster.map("settings").put("a", 1)
-                try:
-                    assert (await anext(changes)).key == "a"
-                finally:
-                    may_finish.set()
-                await worker
-                with pytest.raises(ClusterClosed, match="this leader"):
-                    await anext(changes)
-
-    asyncio.run(main())
-
-
-def test_a_watch_in_a_task_group_does_not_cancel_the_leaders_own_job() -> None:
-    async def main() -> None:
-        async with (
-            coordlib.AsyncCluster.local() as cluster,
-            cluster.election("e"),
-            cluster.map("settings").watch() as changes,
-            asyncio.TaskGroup() as tasks,
-        ):
-            await cluster.close(timeout=60, wait=False)
-            watcher = tasks.create_task(changes.__anext__())
-            await cluster.map("settings").put("a", 1)
-            assert (await watcher).key == "a"
-
-    asyncio.run(main())
-
-
-def test_a_leaders_watch_keeps_waiting_while_a_thread_that_was_told_to_stop_cleans_up() -> None:
-    with coordlib.local() as cluster, cluster.election("e") as grant, cluster.map("jobs").watch() as changes:
-        cluster.map("jobs")["a"] = 1
-        cluster.close(timeout=60, wait=False)
-        with ThreadPoolExecutor(1) as worker:
-            assert worker.submit(lambda: grant.should_stop).result()
-            assert grant.should_stop  # a later check by another thread must not hide the worker
-            assert next(changes).key == "a"
-        with pytest.raises(ClusterClosed, match="this leader"):
-            next(changes)
-
-
-def test_two_idle_threads_that_check_should_stop_do_not_wait_for_each_other() -> None:
-    have_checked = threading.Barrier(2)
-
-    def follow(name: str) -> None:
-        assert grant.should_stop
-        have_checked.wait()
-        with cluster.map(name).watch() as changes, pytest.raises(ClusterClosed, match="this leader"):
-            next(changes)
-
-    with coordlib.local() as cluster, cluster.election("e") as grant:
-        cluster.close(timeout=60, wait=False)
-        other = Background(partial(copy_context().run, follow, "jobs"))
-        follow("settings")
-        other.result()
-
-
-def test_neither_unrelated_work_nor_a_second_election_keeps_a_leader_waiting() -> None:
-    with coordlib.local() as cluster, running_handler(cluster), cluster.election("e") as grant, cluster.election("f"):
-        assert not grant.should_stop
-        cluster.close(timeout=60, wait=False)
-        with cluster.map("jobs").watch() as changes, pytest.raises(ClusterClosed, match="this leader"):
-            next(changes)
-
-
-def test_a_handler_keeps_waiting_inside_an_election() -> None:
-    seen: list[str] = []
-
-    def handle(event: object) -> None:
-        cluster.close(timeout=None, wait=False)
-        seen.append(next(events).type)
-
-    with coordlib.local() as cluster, cluster.subscribe() as events, cluster.election("e"):
-        cluster.stream("order-1").append(("Paid", {}))
-        cluster.consumer_group("receipts", {"Paid": handle}).run()
-    assert seen == ["Paid"]
+    run_simulated(main)
+    assert "changes.stop_with(grant)" in caplog.text
 
 
 # -- work that cannot finish while `close()` waits

@@ -37,7 +37,7 @@ NOT_IN_TABLE = {
         Cluster.group Cluster.ids Cluster.latch Cluster.lease Cluster.lock Cluster.map Cluster.multilock
         Cluster.projection Cluster.rlock Cluster.rwlock Cluster.semaphore Cluster.service Cluster.stream
         Batch.guard Batch.then Batch.otherwise RWLock.*""",
-    "only concerns an object in this process": "Event.as_cause Grant.* Roster.* Lock.cancel Map.age",
+    "only concerns an object in this process": "Event.as_cause Grant.* Roster.* Lock.cancel Map.age *.stop_with",
     "is covered by Map.at": "PastMap.*",
     "controls the transaction itself": """
         *Transaction.* ExportedCall.* Cluster.*transaction Cluster.transactional Cluster.outcome""",
