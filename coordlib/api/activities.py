@@ -47,7 +47,7 @@ from coordlib.operations.aio import asyncio
 from coordlib.operations.request import FOREVER_MS, OpGen, Pause
 from coordlib.system.shutdown import QUIET_SECONDS
 
-__all__ = ["ANY_WORK", "HUNG_MS", "Activities", "Activity", "ActivityKind", "closing_error"]
+__all__ = ["ANY_WORK", "HUNG_MS", "POLL_SECONDS", "Activities", "Activity", "ActivityKind", "closing_error"]
 
 log = logging.getLogger("coordlib")
 

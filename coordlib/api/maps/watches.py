@@ -17,15 +17,15 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from contextvars import Context
 from datetime import UTC, datetime
 from functools import partial
 from inspect import isawaitable, iscoroutinefunction
 from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 
-from coordlib.api.activities import HUNG_MS, Activity, ActivityKind
+from coordlib.api.activities import HUNG_MS, POLL_SECONDS, Activity, ActivityKind
 from coordlib.api.base import ABSENT, Absent, Node, Revision, ask_gen, encode_name, ensure_running
 from coordlib.api.context.paging import scan_gen
 from coordlib.api.encoding.codec import Span, decode_key, encode_key
@@ -50,10 +50,11 @@ from coordlib.machine import commands
 from coordlib.machine.map_replies import ChangeRow
 from coordlib.machine.maps import VALUE_AT
 from coordlib.machine.transactions import Transactions
-from coordlib.operations.aio import asyncio
-from coordlib.operations.request import FOREVER_MS, Do, OpGen, Pause
+from coordlib.operations.aio import asyncio, running_loop
+from coordlib.operations.request import FOREVER_MS, Do, OpGen, Pause, run
 from coordlib.operations.special_requests import OrderedQuery
-from coordlib.system.threads import DaemonThread
+from coordlib.operations.tasks import arun
+from coordlib.system.threads import DaemonThread, may_wait
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["CLOSE_CHECK_MS", "AsyncWatch", "Change", "Watch", "WatchBase"]
@@ -115,7 +116,7 @@ class _OverdueWatches(set[object]):
 
 
 class _CallbackActivity(Activity):
-    """A running callback of a watch, registered so that `Cluster.close` waits for it."""
+    """A running callback of a watch, for which `Cluster.close` and the end of the watch's block wait."""
 
     def __init__(self, node: Node, map_name: str) -> None:
         super().__init__(node.activities, ActivityKind.HANDLER, f"a watch of map {map_name!r}")
@@ -123,6 +124,12 @@ class _CallbackActivity(Activity):
 
     def is_hung(self, now_ms: int) -> bool:
         return now_ms >= self._hung_at_ms
+
+    @property
+    def is_unfinished(self) -> bool:
+        """True until the callback returns. It never does in a forked child, which lacks its thread."""
+        owner = self.owner
+        return self.is_recorded and owner is not None and not has_finished(owner)
 
 
 class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
@@ -153,6 +160,7 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     _revision_before_reload = 0  # what `revision` returns until the callback has received all the keys of a reload
     # The change that the callback is handling. If the process forks during the call, the child delivers it again.
     _change_in_callback: Change[K, V] | None = None
+    _latest_callback: _CallbackActivity | None = None
 
     def __init__(self, node: Node, name: str, span: Span, since: int | None, decode: Callable[[K, bytes], V]) -> None:
         if since is not None and (type(since) is not int or since < 0):
@@ -357,15 +365,49 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
             yield from self._wait_gen()
         if self._is_closed:
             return
-        # Entering the activity raises if the cluster object is closing. Take the change only afterwards, because
-        # `revision` counts a change as delivered as soon as it has been taken.
-        with _CallbackActivity(self._node, self._name):
+        # Take the change only if the callback may run, because `revision` counts it as delivered from then on.
+        with self._running_callback() as may_run:
+            if not may_run:
+                return
             if self._change_in_callback is None:
                 self._change_in_callback = self._take()
             change = self._change_in_callback
             self._track_reported_key(change)
             yield from self._call_and_log_errors_gen(partial(self._on_change, change))
             self._change_in_callback = None
+
+    @contextmanager
+    def _running_callback(self) -> Iterator[bool]:
+        """
+        Register a call of a callback, and yield False if the watch is closed. Raise `ClusterClosed` during closing.
+
+        Invariant: a call is either skipped or seen by `_leave_block_gen`. This method registers the call and then reads
+        `_is_closed`, while that one sets `_is_closed` and then looks for the call.
+        """
+        with _CallbackActivity(self._node, self._name) as activity:
+            self._latest_callback = activity
+            yield not self._is_closed
+
+    def _leave_block_gen(self, wait_ms: int) -> OpGen[None]:
+        """Close the watch, and wait for a running callback, which an enclosing lock or election may be protecting."""
+        self.close()
+        callback = self._latest_callback
+        if callback is None or callback.encloses_caller:
+            return
+        deadline_ms = self._node.clock() + wait_ms
+        try:
+            while callback.is_unfinished and self._node.clock() < deadline_ms:
+                yield Pause(POLL_SECONDS)
+        finally:
+            if callback.is_unfinished:
+                log.warning(
+                    "watch of map %r: its block has ended while the callback is still running, so an enclosing lock no "
+                    "longer protects that call. The block waits for at most %g s, and a plain `with` in an event loop "
+                    "cannot wait at all",
+                    self._name,
+                    HUNG_MS / 1000,
+                    extra={"event": "watch.unfinished", "map": self._name},
+                )
 
     def _track_reported_key(self, change: Change[K, V]) -> None:
         if change.value is ABSENT:
@@ -412,8 +454,9 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         """Call `on_reload`, queue the changes that report a scan, and make the feed continue after `revision`."""
         rows = self._rows_of_reload(revision, keys_and_values)
         if self._on_reload is not None and not self._is_closed:
-            with _CallbackActivity(self._node, self._name):
-                yield from self._call_and_log_errors_gen(self._on_reload)
+            with self._running_callback() as may_run:
+                if may_run:
+                    yield from self._call_and_log_errors_gen(self._on_reload)
         self._revision_before_reload = self.revision
         self._feed.move_to(revision, rows)
         self._needs_initial_reload = False
@@ -518,7 +561,14 @@ class Watch(WatchBase[K, V], FeedIterator[Change[K, V]]):
     thread, and resumes automatically when a forked child first uses the cluster or when a closed cluster is restarted
     with `start()`.
 
+    Leaving the `with` block closes the watch and waits for a running callback, so that the callback stays inside an
+    enclosing lock or election. If the callback is still running after 10 seconds, a warning is logged and the caller
+    continues. The same happens at once in an event loop, which must not be blocked. `close()` never waits.
+
     .. versionadded:: 0.1
+
+    .. versionchanged:: 0.7
+        Leaving the block waits for a running callback.
     """
 
     needs_loop = False
@@ -540,6 +590,10 @@ class Watch(WatchBase[K, V], FeedIterator[Change[K, V]]):
             self._register_as_background_work()
             self._resume()
         return self
+
+    def __exit__(self, *_: object) -> None:
+        may_block = may_wait() and running_loop() is None
+        run(self._node, self._leave_block_gen(HUNG_MS if may_block else 0))
 
     def _resume(self) -> None:
         self._fetch_start_in_background()
@@ -566,7 +620,8 @@ class AsyncWatch(WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
     with `async with` before asking that process to write.
 
     With `on_change=`, `async with` waits as `Map.watch` does. Without `async with`, such a watch reports every current
-    key first if the reply takes more than a second.
+    key first if the reply takes more than a second. Leaving the block waits up to 10 seconds for a running callback,
+    even if the task was cancelled, and never cancels the callback.
 
     .. versionadded:: 0.1
     """
@@ -601,6 +656,9 @@ class AsyncWatch(WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
         else:
             await self._node.arun(self._fetch_start_gen())
         return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await arun(self._node, self._leave_block_gen(HUNG_MS))
 
     @property
     def _was_cancelled(self) -> bool:

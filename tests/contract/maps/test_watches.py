@@ -7,10 +7,12 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
+from inspect import isawaitable
 from queue import SimpleQueue
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -19,7 +21,9 @@ import coordlib.types
 from coordlib import ABSENT
 from coordlib.machine.machine import Machine
 from coordlib.testing import Simulation
+from tests.support.forking import in_child
 from tests.support.interruption import Signal, interrupted
+from tests.support.locks import run_simulated
 from tests.support.programs import until
 
 
@@ -143,6 +147,99 @@ def test_callbacks_run_in_order_and_continue_after_an_exception(
     assert seen == [1, 2]
     assert "the callback failed" in caplog.text
     caplog.clear()
+
+
+@pytest.mark.parametrize("consistency", ["linearizable", "eventual"])
+@pytest.mark.parametrize(("seconds", "expected"), [(4, ["callback", "block"]), (30, ["block", "callback"])])
+def test_leaving_the_block_waits_a_limited_time_for_the_running_callback(
+    consistency: Any, seconds: int, expected: list[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    ended = []
+
+    def main(cluster: coordlib.Cluster) -> None:
+        def on_change(change: object) -> None:
+            has_begun.set()
+            time.sleep(seconds)
+            ended.append("callback")
+
+        m, has_begun = cluster.map("m", consistency=consistency), threading.Event()
+        with m.watch(on_change=on_change):
+            m["a"] = m["b"] = 1
+            has_begun.wait()
+        ended.append("block")
+        time.sleep(60)
+
+    run_simulated(main)
+    assert ended == expected
+    assert ("the callback is still running" in caplog.text) == (seconds == 30)
+
+
+@pytest.mark.parametrize("consistency", ["linearizable", "eventual"])
+def test_a_cancelled_task_lets_the_callback_finish_before_it_leaves_the_block(consistency: Any) -> None:
+    ended = []
+
+    async def main(cluster: coordlib.AsyncCluster) -> None:
+        async def on_change(change: object) -> None:
+            timeout.reschedule(0)
+            await asyncio.sleep(4)
+            ended.append("callback")
+
+        m = cluster.map("m", consistency=consistency)
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(None) as timeout, m.watch(on_change=on_change):
+                if isawaitable(writing := m.put("a", 1)):
+                    await writing
+                await asyncio.Event().wait()
+        ended.append("block")
+
+    run_simulated(main)
+    assert ended == ["callback", "block"]
+
+
+def test_a_callback_can_leave_the_block_of_its_own_watch(caplog: pytest.LogCaptureFixture) -> None:
+    def main(cluster: coordlib.Cluster) -> None:
+        def on_change(change: object) -> None:
+            stack.close()
+            has_left.set()
+
+        has_left = threading.Event()
+        stack = ExitStack()
+        stack.enter_context(cluster.map("m").watch(on_change=on_change))
+        cluster.map("m")["a"] = 1
+        assert has_left.wait(5)  # in simulated time
+
+    run_simulated(main)
+    assert "still running" not in caplog.text
+
+
+@pytest.mark.parametrize("way", ["close()", "in an event loop", "in a forked child"])
+def test_a_watch_ends_without_waiting_for_its_callback(way: str, caplog: pytest.LogCaptureFixture) -> None:
+    has_begun, may_finish = threading.Event(), threading.Event()
+
+    def on_change(change: object) -> None:
+        has_begun.set()
+        may_finish.wait()
+
+    def leave() -> None:
+        with patch("time.sleep", side_effect=AssertionError), watch:
+            pass
+        assert ("still running" in caplog.text) == (way == "in an event loop")
+
+    async def leave_in_loop() -> None:
+        leave()
+
+    with coordlib.local() as cluster, ExitStack() as stack:
+        stack.callback(may_finish.set)
+        watch = cluster.map("m").watch(on_change=on_change)
+        cluster.map("m")["a"] = 1
+        assert has_begun.wait(60)
+        if way == "close()":
+            watch.close()
+            assert "still running" not in caplog.text
+        elif way == "in an event loop":
+            asyncio.run(leave_in_loop())
+        else:
+            in_child(leave)
 
 
 def test_a_watch_that_falls_too_far_behind_reports_where_to_resume(cluster: coordlib.Cluster) -> None:
