@@ -6,13 +6,12 @@ import asyncio
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
 import pytest
 
 import coordlib
-from coordlib.api.consumers import consumer_groups, runner
+from coordlib.api.consumers import runner
 from coordlib.api.consumers.group_worker import GroupWorker
 from coordlib.testing import Simulation
 from tests.support.accounts import Account
@@ -152,161 +151,30 @@ def test_an_event_is_retried_parked_and_replayed(cluster: coordlib.Cluster, base
         group.replay(base + 2)
 
 
-def test_a_transaction_may_replay_an_event_again_after_a_failure_or_a_rollback(cluster: coordlib.Cluster) -> None:
+def test_a_refused_replay_does_not_make_a_loop_discard_the_event(cluster: coordlib.Cluster) -> None:
     position = park(cluster)
-    sent = cluster.map("sent")
-    broken = cluster.consumer_group("mails", {"Paid": lambda event: 1 / 0})
-    repaired = cluster.consumer_group("mails", {"Paid": lambda event: sent.add("mails")})
-    with cluster.transaction() as tx:
-        with pytest.raises(ZeroDivisionError):
-            broken.replay(position)
-        with suppress(OSError), tx.savepoint():
+    handled: list[coordlib.Event] = []
+    repaired = cluster.consumer_group("mails", {"Paid": handled.append})
+    with pytest.raises(coordlib.TransactionRefused, match="into the handler"), cluster.transaction():
+        try:
             repaired.replay(position)
-            raise OSError("down")
-        repaired.replay(position)
-    assert (sent["mails"], repaired.parked()) == (1, [])
+        except ValueError:
+            repaired.discard(position)
+    assert (handled, len(repaired.parked())) == ([], 1)
 
 
-@pytest.mark.parametrize("moment", ["in the handler", "before the commit"])
-def test_only_one_of_two_transactions_commits_a_replay(moment: str) -> None:
-    """The handlers write different keys, so only the unparking can make them conflict."""
-    with coordlib.local() as cluster:
-        position = park(cluster)
-        sent = cluster.map("sent")
-        rival = cluster.consumer_group("mails", {"Paid": lambda event: sent.put("rival", True)})
-
-        def overtake(now: str) -> None:
-            if now == moment:
-                with cluster.transaction(propagation="requires_new"):
-                    rival.replay(position)
-
-        def send(event: coordlib.Event) -> None:
-            sent.put("first", True)
-            overtake("in the handler")
-
-        with pytest.raises(coordlib.TransactionAborted), cluster.transaction():
-            with suppress(coordlib.TransactionConflict):
-                cluster.consumer_group("mails", {"Paid": send}).replay(position)
-            overtake("before the commit")
-        assert (list(sent), rival.parked()) == (["rival"], [])
-
-
-def test_a_transaction_may_discard_the_event_that_it_replays(cluster: coordlib.Cluster) -> None:
+def test_a_replayed_handler_can_have_its_own_transaction(cluster: coordlib.Cluster) -> None:
     position = park(cluster)
     sent = cluster.map("sent")
-    repaired = cluster.consumer_group("mails", {"Paid": lambda event: sent.add("mails")})
+
+    def send(event: coordlib.Event) -> None:
+        with cluster.transaction():
+            sent.add("mails")
+
+    repaired = cluster.consumer_group("mails", {"Paid": send})
     with cluster.transaction():
-        repaired.replay(position)
-        repaired.discard(position)
+        cluster.on_commit(lambda: repaired.replay(position))
     assert (sent["mails"], repaired.parked()) == (1, [])
-
-
-def test_a_transaction_no_longer_sees_an_event_that_it_has_replayed(cluster: coordlib.Cluster) -> None:
-    position = park(cluster)
-    group = cluster.consumer_group("mails", {"Paid": id})
-    with cluster.transaction() as tx:
-        with suppress(OSError), tx.savepoint():
-            group.replay(position)
-            assert group.parked() == []
-            raise OSError("down")
-        assert len(group.parked()) == 1
-    assert len(group.parked()) == 1
-
-
-def test_a_replayed_event_is_unparked_before_the_locks_are_released(
-    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    position = park(cluster)
-    group = cluster.consumer_group("mails", {"Paid": id})
-    unpark_gen = consumer_groups._GroupBase._unpark_gen
-    states = []
-
-    def spy_gen(self: Any, position: int) -> Any:
-        yield from unpark_gen(self, position)
-        states.append(grant.state)
-
-    monkeypatch.setattr(consumer_groups._GroupBase, "_unpark_gen", spy_gen)
-    with cluster.transaction(), cluster.lock("replays") as grant:
-        group.replay(position)
-    assert (states, group.parked()) == (["held"], [])
-
-
-@pytest.mark.parametrize("interrupts", [1, 2])
-def test_an_interrupted_unparking_is_resumed_once_and_then_logged(
-    interrupts: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    unpark_gen = consumer_groups._GroupBase._unpark_gen
-    errors = [KeyboardInterrupt() for _ in range(interrupts)]
-
-    def interrupted_gen(self: Any, position: int) -> Any:
-        if errors:
-            raise errors.pop()
-        yield from unpark_gen(self, position)
-
-    with coordlib.local() as cluster:
-        positions = [park(cluster), park(cluster)]
-        group = cluster.consumer_group("mails", {"Paid": id})
-        called = []
-        monkeypatch.setattr(consumer_groups._GroupBase, "_unpark_gen", interrupted_gen)
-        with pytest.raises(KeyboardInterrupt), cluster.transaction():
-            cluster.on_commit(lambda: called.append(True))
-            for position in positions:
-                group.replay(position)
-        parked = [event.position for event in group.parked()]
-    logged = [position for position in positions if f"event {position} of group 'mails' is dropped" in caplog.text]
-    assert (parked, logged, called) == (([], [], [True]) if interrupts == 1 else (positions, positions, []))
-    assert ("the hooks of a transaction are not called" in caplog.text) == (interrupts == 2)
-
-
-def test_unparking_survives_single_failures(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A signal handler may raise an ordinary exception, as Celery's soft time limit does."""
-    unpark_gen = consumer_groups._GroupBase._unpark_gen
-    attempted = set()
-
-    def fail_once_gen(self: Any, position: int) -> Any:
-        if position not in attempted:
-            attempted.add(position)
-            raise RuntimeError("time limit")
-        yield from unpark_gen(self, position)
-
-    with coordlib.local() as cluster:
-        positions = [park(cluster), park(cluster)]
-        group = cluster.consumer_group("mails", {"Paid": id})
-        monkeypatch.setattr(consumer_groups._GroupBase, "_unpark_gen", fail_once_gen)
-        with cluster.transaction():
-            for position in positions:
-                group.replay(position)
-        assert (attempted, group.parked()) == (set(positions), [])
-
-
-def test_unparking_stops_after_two_failures_in_a_row(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    attempted = []
-
-    def fail(self: Any, position: int) -> Any:
-        attempted.append(position)
-        raise coordlib.NoQuorum("down")
-
-    with coordlib.local() as cluster:
-        first, second = park(cluster), park(cluster)
-        group = cluster.consumer_group("mails", {"Paid": id})
-        monkeypatch.setattr(consumer_groups._GroupBase, "_unpark_gen", fail)
-        with cluster.transaction():
-            group.replay(first)
-            group.replay(second)
-    assert attempted == [first, first]
-    assert f"event {first} of group 'mails' could not be published" in caplog.text
-    assert f"event {second} of group 'mails' is dropped" in caplog.text
-
-
-def test_a_replay_does_not_add_a_write_to_a_transaction_that_has_none(cluster: coordlib.Cluster) -> None:
-    """A write would keep a single database from committing in one phase."""
-    position = park(cluster)
-    repaired = cluster.consumer_group("mails", {"Paid": id})
-    with cluster.transaction() as tx:
-        repaired.replay(position)
-    assert (tx.revision, repaired.parked()) == (0, [])
 
 
 def test_a_parked_event_stays_parked_if_it_cannot_be_replayed_or_discarded(cluster: coordlib.Cluster) -> None:

@@ -22,7 +22,7 @@ import pytest
 
 import coordlib
 import coordlib.types
-from coordlib.errors import KeyExists, KeyMissing, StaleGrant, TransactionRefused, UsageError, VersionConflict
+from coordlib.errors import KeyExists, StaleGrant, TransactionRefused, UsageError, VersionConflict
 from tests.support.accounts import Account, Renamed
 from tests.support.completeness import check_complete
 
@@ -258,12 +258,6 @@ def park(w: World) -> Any:
     return consume(w, w.consumers)
 
 
-async def replay(w: World) -> None:
-    repaired = w.cluster.consumer_group("consumers", {Renamed: lambda _: None})
-    with suppress(KeyMissing):  # an earlier call has unparked the event
-        await w.do(lambda _: repaired.replay(1))
-
-
 def project(w: World) -> Any:
     return consume(w, w.projection)
 
@@ -370,7 +364,6 @@ WRITES = {
     "Projection.run": Write(lambda w: count_events(w, w.cluster.projection, "run"), notes, append),
     "ConsumerGroup.start": Write(lambda w: count_events(w, w.cluster.consumer_group, "start"), notes, append),
     "ConsumerGroup.run": Write(lambda w: count_events(w, w.cluster.consumer_group, "run"), notes, append),
-    "ConsumerGroup.replay": Write(replay, lambda w: w.consumers.parked(), park),
     "ConsumerGroup.discard": Write(lambda w: w.consumers.discard(1), lambda w: w.consumers.parked(), park),
 }
 
@@ -426,6 +419,7 @@ REFUSALS: dict[str, Step] = {
     "Map.watch": lambda w: [w.map.watch()],  # in a list, so that `do` does not iterate over it
     "Map.wait_for": lambda w: w.map.wait_for("a"),
     "Batch.commit": lambda w: w.cluster.compare().then(coordlib.Put(w.map, "a", 2)).commit(),
+    "ConsumerGroup.replay": lambda w: w.consumers.replay(1),
     "Stream.delete": lambda w: w.stream.delete(),
     "EventualMap.*": use_eventual_map,
 }
@@ -542,25 +536,6 @@ def test_a_write_is_undone_or_kept(run: Run, name: str) -> None:
     else:
         assert after(lambda w: retried(w, write.run)) == (once if is_undone else twice)
     assert after(lambda w: committed(w, in_two_tasks(write.run))) == twice
-
-
-def test_a_transaction_replays_an_event_only_once(run: Run) -> None:
-    async def replay_twice(w: World) -> None:
-        repaired = w.cluster.consumer_group("consumers", {Renamed: lambda _: w.note()})
-        await w.do(lambda _: repaired.replay(1))
-        with pytest.raises(KeyMissing):
-            await w.do(lambda _: repaired.replay(1))
-
-    assert run(lambda w: committed(w, replay_twice), notes, prepare=park) == 1
-
-
-def test_only_one_task_of_a_transaction_replays_an_event(run: Run) -> None:
-    async def try_replay(w: World) -> None:
-        repaired = w.cluster.consumer_group("consumers", {Renamed: lambda _: w.note()})
-        with suppress(KeyMissing):
-            await w.do(lambda _: repaired.replay(1))
-
-    assert run(lambda w: committed(w, in_two_tasks(try_replay)), notes, prepare=park) == 1
 
 
 @pytest.mark.parametrize("name", READS)
