@@ -28,7 +28,6 @@ from tests.support.completeness import check_complete
 
 PAGE = Path(__file__).resolve().parents[3] / "docs/reference/transactions.md"
 CLAIM = "kept, or refused if it may be retried"
-KEPT_ONCE = "kept, but not repeated by a retry"
 BLOCKING_SNAPSHOT = "reads its snapshot, except in `AsyncCluster`"
 
 NOT_IN_TABLE = {
@@ -501,7 +500,7 @@ def test_every_public_operation_is_in_the_table() -> None:
 
 def test_every_entry_of_the_table_is_tried() -> None:
     this_file = "tests/contract/transactions/test_operations_table.py"
-    writes = listed_as("undone", "kept", CLAIM, KEPT_ONCE)
+    writes = listed_as("undone", "kept", CLAIM)
     reads = listed_as("reads its snapshot", BLOCKING_SNAPSHOT, "reads outside it")
     check_complete(required=writes, listed=WRITES, where=f"WRITES in {this_file}")
     check_complete(required=reads, listed=READS, where=f"READS in {this_file}")
@@ -530,12 +529,15 @@ def test_a_write_is_undone_or_kept(run: Run, name: str) -> None:
     assert after(lambda w: rolled_back(w, write.run)) == (never if is_undone else once)
     if TABLE[name] == CLAIM:
         assert after(refused_in_retry) == never
-    elif TABLE[name] == KEPT_ONCE:
-        assert after(lambda w: retried(w, write.run)) == once
-        assert after(lambda w: retried(w, in_two_tasks(write.run))) == twice
     else:
         assert after(lambda w: retried(w, write.run)) == (once if is_undone else twice)
     assert after(lambda w: committed(w, in_two_tasks(write.run))) == twice
+
+
+def test_a_retried_function_counts_a_latch_down_once_in_its_commit_hook(run: Run) -> None:
+    latch = WRITES["Latch.count_down()"]
+    once = run(latch.run, latch.observe)
+    assert run(lambda w: retried(w, lambda w: w.cluster.on_commit(w.latch.count_down)), latch.observe) == once
 
 
 @pytest.mark.parametrize("name", READS)
