@@ -11,7 +11,7 @@ import asyncio
 import inspect
 import re
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator, ValuesView
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, ValuesView
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -28,6 +28,7 @@ from tests.support.completeness import check_complete
 
 PAGE = Path(__file__).resolve().parents[3] / "docs/reference/transactions.md"
 CLAIM = "kept, or refused if it may be retried"
+ABORTS = "refused, and the transaction aborts"
 BLOCKING_SNAPSHOT = "reads its snapshot, except in `AsyncCluster`"
 
 NOT_IN_TABLE = {
@@ -418,7 +419,6 @@ REFUSALS: dict[str, Step] = {
     "Map.watch": lambda w: [w.map.watch()],  # in a list, so that `do` does not iterate over it
     "Map.wait_for": lambda w: w.map.wait_for("a"),
     "Batch.commit": lambda w: w.cluster.compare().then(coordlib.Put(w.map, "a", 2)).commit(),
-    "ConsumerGroup.replay": lambda w: w.consumers.replay(1),
     "Stream.delete": lambda w: w.stream.delete(),
     "EventualMap.*": use_eventual_map,
 }
@@ -506,7 +506,8 @@ def test_every_entry_of_the_table_is_tried() -> None:
     check_complete(required=reads, listed=READS, where=f"READS in {this_file}")
     check_complete(required=listed_as("held until the end"), listed=LOCKINGS, where=f"LOCKINGS in {this_file}")
     check_complete(required=listed_as("refused"), listed=REFUSALS, where=f"REFUSALS in {this_file}")
-    assert set(TABLE) == {*WRITES, *READS, *LOCKINGS, *REFUSALS}
+    assert listed_as(ABORTS) == ["ConsumerGroup.replay"]
+    assert set(TABLE) == {*WRITES, *READS, *LOCKINGS, *REFUSALS, *listed_as(ABORTS)}
 
 
 @pytest.mark.parametrize("name", WRITES)
@@ -573,3 +574,16 @@ def test_a_refused_operation_raises_a_usage_error(run: Run, name: str) -> None:
             await w.do(REFUSALS[name])
 
     run(lambda w: committed(w, in_two_tasks(refused)), lambda w: retried(w, refused))
+
+
+@pytest.mark.parametrize("situation", [committed, retried])
+def test_a_replay_is_refused_and_leaves_its_event_parked(
+    run: Run, situation: Callable[[World, Step], Awaitable[None]]
+) -> None:
+    async def refused(w: World) -> None:
+        repaired = w.cluster.consumer_group("consumers", {Renamed: lambda _: w.note()})
+        with pytest.raises(TransactionRefused, match="in a transaction"):
+            await situation(w, lambda _: repaired.replay(1))
+        assert w.notes == []
+
+    assert len(run(refused, lambda w: w.consumers.parked(), prepare=park)) == 1
