@@ -30,15 +30,16 @@ from coordlib.errors import (
     NotHolder,
     SessionExpired,
 )
-from coordlib.ids.layout import Layout
+from coordlib.ids.layout import LAYOUTS, Layout
 from coordlib.ids.minter import Minter, NeedsWait, NeedsWindow
 from coordlib.machine import commands
+from coordlib.machine.id_arguments import GeneratorLayout
 from coordlib.machine.id_replies import LeasedWindow
 from coordlib.machine.ids import IdWindows
 from coordlib.operations.request import FOREVER_MS, Join, OpGen, Request, wake_all
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["WINDOW_MS_MAX", "WindowKeeper", "replicated_fields"]
+__all__ = ["WINDOW_MS_MAX", "WindowKeeper", "layout_of", "replicated_fields"]
 
 log = logging.getLogger("coordlib")
 
@@ -90,6 +91,21 @@ def replicated_fields(layout: Layout) -> tuple[int, ...]:
         layout.unit_ms,
         layout.epoch,
         int(layout.worker_is_lowest),
+    )
+
+
+def layout_of(stored: GeneratorLayout) -> Layout:
+    """Return the layout that the cluster has stored for a generator, as one of the presets if it matches one."""
+    for preset in LAYOUTS.values():
+        if stored == replicated_fields(preset):
+            return preset
+    return Layout(
+        time_bits=stored.time_bits,
+        sequence_bits=stored.sequence_bits,
+        worker_bits=stored.worker_bits,
+        unit_ms=stored.unit_ms,
+        epoch_ms=stored.epoch_ms,
+        worker_is_lowest=bool(stored.worker_is_lowest),
     )
 
 

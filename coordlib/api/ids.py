@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, Self, TypeVar, cast
 
 from coordlib.api.base import Node, ask_gen
-from coordlib.api.id_windows import WINDOW_MS_MAX, WindowKeeper, replicated_fields
+from coordlib.api.id_windows import WINDOW_MS_MAX, WindowKeeper, layout_of, replicated_fields
 from coordlib.config.model import milliseconds
 from coordlib.databases.django.migrations import deconstruct_default
 from coordlib.errors import (
@@ -27,6 +27,7 @@ from coordlib.errors import (
 from coordlib.ids.inspecting import IdInfo, inspect
 from coordlib.ids.layout import DEFAULT, Layout
 from coordlib.ids.minter import NeedsWait, NeedsWindow
+from coordlib.machine.id_replies import GeneratorReport
 from coordlib.machine.id_workers import merge_ranges
 from coordlib.machine.ids import IdWindows
 from coordlib.operations.request import OpGen, Pause
@@ -136,8 +137,13 @@ class _IdsBase:
     # -- inspection
 
     def _inspect_gen(self, number: int) -> OpGen[IdInfo]:
-        info = inspect(number, self.layout)
-        unit, _sequence, worker = self.layout.decompose(number)
+        fields = yield from ask_gen(self._node, RequestKind.QUERY, IdWindows.info.encode(self._keeper.encoded_name))
+        stored = GeneratorReport.from_fields(fields).layout
+        layout = self.layout
+        if stored is not None and stored != replicated_fields(layout):
+            layout = layout_of(stored)
+        info = inspect(number, layout)
+        unit, _sequence, worker = layout.decompose(number)
         body = IdWindows.owner.encode(self._keeper.encoded_name, worker, unit)
         (owner,) = yield from ask_gen(self._node, RequestKind.QUERY, body)
         return dataclasses.replace(info, node=owner)
@@ -265,11 +271,12 @@ class Ids(_IdsBase):
         """
         Return the time, worker and sequence number of an id from this generator, and the process that minted it.
 
+        The id is decoded with the layout that the cluster has stored for the name, even if this object has another.
         The result's `node` is the name of the client that held the worker number at that time. The cluster only
         remembers the last 8 windows of each worker, so `node` is None for older ids.
 
         Raises:
-            UsageError: `number` is not a valid id in this layout.
+            UsageError: `number` is not a valid id in that layout.
             NoQuorum: The cluster could not be reached.
         """
         return self._node.run(self._inspect_gen(number), "ids.inspect", self.name)

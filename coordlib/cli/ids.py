@@ -19,7 +19,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 
-from coordlib.api.id_windows import WINDOW_MS_MAX
+from coordlib.api.id_windows import WINDOW_MS_MAX, layout_of
 from coordlib.cli.client import PAGE, Client
 from coordlib.cli.options import add_actions, add_restore_options
 from coordlib.cli.output import show
@@ -36,7 +36,6 @@ from coordlib.ids import (
     to_base62,
     to_hex,
 )
-from coordlib.machine.id_arguments import GeneratorLayout
 from coordlib.machine.id_replies import GeneratorReport, GeneratorRow
 from coordlib.machine.ids import IdWindows
 from coordlib.node.loop import wall_ms
@@ -205,33 +204,9 @@ def _read_cluster_clock(client: Client) -> _ClusterClock:
 
 
 def _replicated_layout(client: Client, name: str) -> Layout | None:
-    """
-    Return the layout of the id generator `name`, or None if the cluster has no such generator.
-
-    If the layout matches one of the presets in `LAYOUTS`, that preset is returned.
-    """
-    layout = GeneratorReport.from_fields(client.query(IdWindows.info.encode(name.encode()))).layout
-    if layout is None:
-        return None
-    for preset in LAYOUTS.values():
-        preset_layout = GeneratorLayout(
-            time_bits=preset.time_bits,
-            sequence_bits=preset.sequence_bits,
-            worker_bits=preset.worker_bits,
-            unit_ms=preset.unit_ms,
-            epoch_ms=preset.epoch,
-            worker_is_lowest=preset.worker_is_lowest,
-        )
-        if layout == preset_layout:
-            return preset
-    return Layout(
-        time_bits=layout.time_bits,
-        sequence_bits=layout.sequence_bits,
-        worker_bits=layout.worker_bits,
-        unit_ms=layout.unit_ms,
-        epoch_ms=layout.epoch_ms,
-        worker_is_lowest=bool(layout.worker_is_lowest),
-    )
+    """Return the layout of the id generator `name`, or None if the cluster has no such generator."""
+    stored = GeneratorReport.from_fields(client.query(IdWindows.info.encode(name.encode()))).layout
+    return None if stored is None else layout_of(stored)
 
 
 def _preset(arguments: argparse.Namespace) -> Layout | None:

@@ -197,6 +197,15 @@ def test_inspect_names_the_process_that_minted_an_id() -> None:
         assert asyncio.run(ask()) == info
 
 
+@pytest.mark.parametrize("layout", [JS53, TWITTER.with_epoch(1_577_836_800_000)], ids=["preset", "custom"])
+@pytest.mark.parametrize("assumed", [None, DISCORD])
+def test_inspect_uses_the_layout_of_the_name(layout: Layout, assumed: Layout | None) -> None:
+    with coordlib.local() as cluster, client_of(cluster) as shell:
+        number = cluster.ids("comments", layout=layout).mint()
+        info = shell.ids("comments", layout=assumed).inspect(number)
+    assert (info.time, info.node) == (layout.time_of(number), LOCAL_OWNER)
+
+
 def test_first_windows_are_small(cluster: coordlib.Cluster) -> None:
     """An id generator's first lease is short, so that a crash at startup does not tie up a worker number for long."""
     for window, expected_ms in ((60, FIRST_WINDOW_MS), (2, 2000)):
