@@ -55,6 +55,9 @@ class ServiceLocks(Protocol):
     def held(self) -> list[HeldLock]:
         """Return the locks that must still be held when the service votes."""
 
+    def release_gen(self) -> OpGen[None]:
+        """Release all of the locks, and wait briefly for the cluster to confirm that."""
+
     def abandon(self) -> None:
         """Release all of the locks without blocking or raising an exception."""
 

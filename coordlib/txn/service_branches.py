@@ -406,6 +406,7 @@ class ServiceBranches:
         # The participants that were read-only have ended.
         branch.participants = [participant for participant in branch.participants if participant.prepared]
         if not branch.participants:
+            yield from _release_before_hooks_gen(branch)
             return self._end_without_hooks(
                 branch, ServiceReply(Status.READ_ONLY, databases_read=databases_read), is_committed=True
             )
@@ -419,6 +420,7 @@ class ServiceBranches:
         """Roll back and end a branch that has not sent a YES vote, and return the negative `vote` to send."""
         # If a database stays prepared because its rollback fails, recovery finds it in its resource.
         yield from self._finish_participants_gen(branch, commit=False)
+        yield from _release_before_hooks_gen(branch)
         return self._end_without_hooks(branch, vote, is_committed=False)
 
     def _one_phase_gen(self, branch: ServiceBranch) -> OpGen[ServiceReply]:
@@ -498,6 +500,7 @@ class ServiceBranches:
 
     def _end_with_hooks_gen(self, branch: ServiceBranch, is_committed: bool | None, reply: ServiceReply) -> OpGen[None]:
         """End a branch, and then run the application's hooks. `is_committed` is None if the outcome is unknown."""
+        yield from _release_before_hooks_gen(branch)
         try:
             self._move_to_ended(branch, bool(is_committed), reply)
             if branch.on_outcome is not None:
@@ -727,6 +730,12 @@ def _vote_if_doomed(branch: ServiceBranch) -> ServiceReply | None:
         status = Status.CONFLICT if branch.has_conflict else Status.NO
         return ServiceReply(status, branch.doomed or "it was told to abort")
     return None
+
+
+def _release_before_hooks_gen(branch: ServiceBranch) -> OpGen[None]:
+    """Release the locks of an ending branch that has hooks, because a hook or a task that it sends may need them."""
+    if branch.locks is not None and branch.on_outcome is not None:
+        yield from branch.locks.release_gen()
 
 
 def _secure_locks_gen(branch: ServiceBranch, prepared: list[BranchKey]) -> OpGen[Exception | None]:

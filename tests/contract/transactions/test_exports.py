@@ -102,6 +102,35 @@ def test_hooks_and_locks_of_a_callee_that_wrote_nothing_wait_for_the_outcome(clu
     until(lambda: hook_calls == ["commit"] and not lock.locked())
 
 
+@pytest.mark.parametrize("ending", ["commit", "rollback", "failure", "failure after a write"])
+def test_a_callee_frees_its_locks_before_it_runs_its_hooks(ending: str) -> None:
+    were_locked = []
+
+    def main(cluster: coordlib.Cluster) -> None:
+        store = cluster.resource(Store("stock"))
+
+        def follow_up() -> None:
+            were_locked.append(cluster.lock("stock").locked())
+
+        def handler(tx: Any) -> None:
+            with cluster.lock("stock"):
+                tx.on_commit(follow_up)
+                tx.on_abort(follow_up)
+                if ending != "failure":
+                    tx.enlist(store).append("apple")
+                if ending.startswith("failure"):
+                    raise Undo
+
+        with contextlib.suppress(Undo, TransactionAborted), cluster.transaction():
+            call(cluster, handler)
+            if ending == "rollback":
+                raise Undo
+        until(lambda: were_locked)
+
+    run_simulated(main)
+    assert were_locked == [False]
+
+
 def test_a_callee_reads_maps_but_neither_writes_nor_guards(cluster: coordlib.Cluster) -> None:
     stock, refused = cluster.map("{a}stock"), []
     stock["apple"] = 1
