@@ -1,8 +1,8 @@
 """
 The interface through which coordlib's core calls a framework that manages its own database connections.
 
-Django gives each thread its own connection, which matters to locks, callbacks, hooks and commits. For example, a lock
-must not be released inside `atomic()`. The core must not import Django, so it calls the objects in the list
+Django gives each thread its own connection, which matters to callbacks, hooks and commits. For example, a hook must not
+run inside the request's `atomic()` block. The core must not import Django, so it calls the objects in the list
 `frameworks` instead. Each Django database is added to that list when it is registered for use in transactions. The list
 is global to the process, because the connections are too.
 
@@ -27,14 +27,6 @@ HookContext = Callable[[], AbstractContextManager[object]]
 
 class Framework(Protocol):
     """What the core asks of a framework that manages database connections."""
-
-    def explain_early_release(self) -> str:
-        """
-        Return an error message if it is unsafe to release a lock now, or "" if it is safe.
-
-        It is unsafe while the framework has an open database transaction, because the next holder could read stale
-        rows.
-        """
 
     def explain_rollback(self) -> str:
         """

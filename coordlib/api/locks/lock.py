@@ -34,8 +34,8 @@ from coordlib.api.locks.grants import Grant, cancel_task
 from coordlib.api.locks.inspection import Contender, LockInfo
 from coordlib.api.locks.spec import LockSpec
 from coordlib.api.owners import Owner, current_owner, has_finished
+from coordlib.databases.django.atomic_blocks import explain_early_release
 from coordlib.errors import CoordError, FlavourError, LockCancelled, LockLost, LockTimeout, NotHolder, UsageError
-from coordlib.frameworks import frameworks
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import OpGen
 
@@ -45,6 +45,10 @@ log = logging.getLogger("coordlib")
 
 LOST_HOLDS_MAX: Final = 100
 """The number of acquisitions that a lock object remembers after they were lost without being released."""
+
+_FILTER_ADVICE: Final = (
+    'If the lock protects no rows, call warnings.filterwarnings("ignore", "this lock would pass on")'
+)
 
 
 class LockBase:
@@ -124,8 +128,6 @@ class LockBase:
         """
         if self._spec.on_lost is cancel_task and not is_awaited:
             raise FlavourError("a thread cannot be cancelled: on_lost=cancel_task needs `async with`")
-        if frameworks and is_block:
-            self._warn_of_early_release()  # a block that begins inside Django's `atomic()` also ends inside it
         owner = current_owner()
         attempt = self._new_acquisition(self._spec, timeout, owner)  # this sends nothing yet
         attempt.blocks_thread = not is_awaited
@@ -240,7 +242,6 @@ class LockBase:
                 hold.abandon()
                 raise
             if is_released:
-                self._warn_of_early_release()
                 return
         if any(hold.is_open for hold in self._holds.copy()):
             raise NotHolder(
@@ -253,16 +254,28 @@ class LockBase:
         )
 
     def _warn_of_early_release(self) -> None:
-        """Warn if the lock is about to be released before a framework such as Django has committed its pending work."""
-        for framework in frameworks:
-            why = framework.explain_early_release()
-            if why and current_keeper(self._node) is None:  # a transaction would keep the lock until it has finished
-                # Point at the application: skip this method, the generator, two `run` calls and the public method.
-                warnings.warn(why, RuntimeWarning, stacklevel=6)
+        """
+        Warn if the lock passes on before Django has committed the `atomic()` block that the caller is in.
+
+        The public methods call this themselves, so that the warning points at the application. A `with` block does so
+        on entry, because one that begins inside `atomic()` also ends inside it.
+        """
+        why = explain_early_release()
+        if why and not self._spec.is_internal and not self._outlasts_hold():
+            warnings.warn(f"{why}. {_FILTER_ADVICE}", RuntimeWarning, stacklevel=3)
+
+    def _outlasts_hold(self) -> bool:
+        """Return True if a transaction or an outer hold of an rlock keeps the lock after the caller's hold."""
+        return current_keeper(self._node) is not None or (self._is_reentrant and self._is_owned())
+
+    def _is_owned(self) -> bool:
+        """Return True if the caller holds the lock. `threading.Condition` calls this too."""
+        return any(hold.is_open for hold in self._own_holds(current_owner()))
 
     # -- entering and leaving blocks
 
     async def __aenter__(self) -> Grant:
+        self._warn_of_early_release()
         try:
             return await self._node.arun(
                 self._acquire_gen(self._spec.timeout, is_block=True, is_awaited=True), "locks.acquire", self.name
@@ -359,6 +372,7 @@ class Lock(LockBase):
     """
 
     def __enter__(self) -> Grant:
+        self._warn_of_early_release()
         try:
             return self._node.run(self._acquire_gen(self._spec.timeout, is_block=True), "locks.acquire", self.name)
         except LockTimeout as error:
@@ -420,6 +434,7 @@ class Lock(LockBase):
             LockLost: The lock had already been lost, so another process may have held it in the meantime.
         """
         self._node.run(self._release_gen(wait), "locks.release", self.name)
+        self._warn_of_early_release()
 
     def locked(self) -> bool:
         """Return True if a new acquisition would have to wait."""
@@ -451,14 +466,9 @@ class Lock(LockBase):
         """
         return self._node.run(inspection.break_gen(self._spec, timeout, force), "locks.break", self.name)
 
-    # `threading.Condition` uses these two methods if its lock has them.
-
-    def _is_owned(self) -> bool:
-        return any(hold.is_open for hold in self._own_holds(current_owner()))
-
     def _acquire_restore(self, state: Any) -> None:
-        # Condition calls this to take the lock back after a wait. By default, it would call acquire() and ignore the
-        # result, so after a timeout it would continue without the lock. This version raises LockTimeout instead.
+        # `threading.Condition` calls this to take the lock back after a wait. By default, it would call acquire() and
+        # ignore the result, so after a timeout it would continue without the lock. This raises LockTimeout instead.
         try:
             self._node.run(self._acquire_gen(self._spec.timeout), "locks.acquire", self.name)
         except LockTimeout as error:

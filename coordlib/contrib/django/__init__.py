@@ -29,11 +29,12 @@ from coordlib.contrib.web.headers import ENVIRON_KEY
 from coordlib.contrib.web.paths import JoinablePaths
 from coordlib.contrib.web.responses import MiddlewareResponse
 from coordlib.credentials import hides_credentials
+from coordlib.databases.django.atomic_blocks import explain_early_release
 from coordlib.databases.django.internals import Connection
 from coordlib.databases.django.migrations import deconstruct_default
 from coordlib.databases.django.patching import View, response_for_exception, wrap_views
 from coordlib.databases.django.registered import aliases_of
-from coordlib.databases.django.resource import Django, explain_early_release
+from coordlib.databases.django.resource import Django
 from coordlib.databases.django.row_locks import lock_tables
 from coordlib.databases.django.thread_locals import THREAD_LOCALS, declared_thread_locals
 from coordlib.databases.row_locks import LockingBlock
@@ -113,11 +114,9 @@ class _DjangoLock(Lock):
         return super().acquire(blocking, timeout)
 
     def _refuse_in_atomic(self) -> None:
-        aliases = set(settings.DATABASES)
-        if self._find_transaction() is not None:
-            # A transaction keeps its locks until the registered databases have committed, so those are safe.
-            aliases.difference_update(aliases_of(self._find_transaction))
-        problem = explain_early_release(aliases)
+        # A transaction keeps its locks until the registered databases have committed, so those are safe.
+        safe_aliases = () if self._find_transaction() is None else aliases_of(self._find_transaction)
+        problem = explain_early_release(safe_aliases)
         if problem:
             raise UsageError(problem)
 

@@ -19,6 +19,7 @@ from functools import cache, partial
 from typing import Final
 
 from coordlib.databases.django import patching
+from coordlib.databases.django.atomic_blocks import last_used
 from coordlib.databases.django.atomic_requests import is_harmless
 from coordlib.databases.django.branches import DjangoBranch, SavepointBranch
 from coordlib.databases.django.internals import Connection, Guard
@@ -44,12 +45,6 @@ CONNECTION_IN_USE: Final = (
     "coordlib.independent(alias) or use it in a transaction with propagation='requires_new'"
 )
 
-_last_used: ContextVar[dict[str, Connection]] = ContextVar("coordlib_django_connections")
-"""
-The connections on which a coroutine's `sync_to_async` calls last ran, by alias.
-
-The lookup sets this on the worker thread, and asgiref copies the change back to the coroutine when the call returns.
-"""
 used_by_callback: ContextVar[set[Connection] | None] = ContextVar("coordlib_django_callback", default=None)
 """
 The connections that the running callback has looked up, or None outside a callback.
@@ -84,10 +79,10 @@ def _look_up(guard: Guard, alias: str) -> Connection:
     if own.is_internal or asyncio._get_running_loop() is not None:
         return own
 
-    # Remember the connection for `callers_connection`.
-    last_used = _last_used.get({})
-    if last_used.get(alias) is not own:
-        _last_used.set({**last_used, alias: own})
+    # Remember the connection for `callers_connection` and `explain_early_release`.
+    by_alias = last_used.get({})
+    if by_alias.get(alias) is not own:
+        last_used.set({**by_alias, alias: own})
 
     # Django replaces broken connections only between web requests, so do that here at a callback's first lookup.
     used = used_by_callback.get()
@@ -151,7 +146,7 @@ def callers_connection(alias: str) -> Connection | None:
     """Return the current thread's connection or, in a coroutine, the one that its `sync_to_async` calls have used."""
     if asyncio._get_running_loop() is None:
         return Connection.peek(alias)
-    return _last_used.get({}).get(alias)
+    return last_used.get({}).get(alias)
 
 
 # --- the guard ---------------------------------------------------------------------------------------------

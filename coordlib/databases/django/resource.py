@@ -12,7 +12,7 @@ then the connection's `owner`, and the connection behaves as in an `atomic()` bl
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, Final
@@ -44,7 +44,7 @@ from coordlib.txn.frameworks import TransactionFinder, process_hook_states
 # isort: split
 from django import conf, db
 
-__all__ = ["Django", "attached_resources", "explain_early_release"]
+__all__ = ["Django", "attached_resources"]
 
 _QUERY_CACHES: Final = frozenset({"cachalot", "cacheops"})
 """Apps that cache query results, and detect commits and rollbacks by patching `atomic()`."""
@@ -161,11 +161,7 @@ class Django(AliasResource):
             frameworks.remove(self)
         super().close()
 
-    # -- the methods of `coordlib.frameworks.Framework`, which the core calls around locks, hooks and callbacks
-
-    def explain_early_release(self) -> str:
-        """Return an error message if releasing a lock is unsafe because an `atomic()` block is open, or else ""."""
-        return explain_early_release([self.alias])
+    # -- the methods of `coordlib.frameworks.Framework`, which the core calls around commits, hooks and callbacks
 
     def explain_rollback(self) -> str:
         """
@@ -347,22 +343,3 @@ def _default_name(alias: str, settings: dict[str, Any]) -> str:
 def attached_resources() -> list[Django]:
     """Return the resources that are registered with any cluster object."""
     return [resource for resource in attached.copy() if isinstance(resource, Django)]
-
-
-def explain_early_release(aliases: Iterable[str]) -> str:
-    """
-    Return an error message if releasing a lock is unsafe because one of `aliases` is in an `atomic()` block.
-
-    Return "" if the lock can be released safely.
-    """
-    for alias in aliases:
-        connection = callers_connection(alias)
-        if connection is not None and connection.owner is None and connection.atomic_depth:
-            return (
-                f"this lock would pass on before the enclosing atomic() block of {alias!r} commits, so its next holder "
-                "could read stale rows. Take the lock outside of that block; with ATOMIC_REQUESTS, decorate the view "
-                "with @transaction.non_atomic_requests. Or register the database, and replace the block by a "
-                "transaction, which keeps its locks until it has committed: "
-                "`with cluster.transaction(), cluster.lock(name):` also works with ATOMIC_REQUESTS"
-            )
-    return ""

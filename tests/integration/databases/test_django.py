@@ -636,14 +636,6 @@ def test_releasing_a_lock_inside_atomic_warns(
         use(cluster)
 
 
-@only_postgresql
-def test_the_lock_warning_points_at_the_applications_code(cluster: coordlib.Cluster, register: Register) -> None:
-    register()
-    with transaction.atomic(), pytest.warns(RuntimeWarning) as caught:
-        _enter(cluster.lock("a"))
-    assert caught[0].filename == __file__
-
-
 @pytest.mark.slow
 @only_postgresql
 def test_an_explicit_acquire_of_the_django_lock_is_refused_inside_atomic(
