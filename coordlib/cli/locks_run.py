@@ -31,6 +31,7 @@ from coordlib.cli.output import show_error
 from coordlib.cli.standby import StandbyMember
 from coordlib.config.model import milliseconds
 from coordlib.errors import CoordError, LockLost, LockTimeout, UsageError
+from coordlib.machine.locks import DELAY_MS_MAX
 from coordlib.node.flag import Flag
 from coordlib.system import fork
 from coordlib.system.threads import DaemonThread
@@ -74,7 +75,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="SECONDS",
         type=float,
         default=5.0,
-        help="the time between SIGTERM and SIGKILL when the lock is lost; default: 5",
+        help="the time between SIGTERM and SIGKILL when the lock is lost. After a crash or a partition, the lock stays "
+        "busy for as long, up to an hour; default: 5",
     )
     add_setting_options(parser, "endpoints", "cluster", "secret_file", "request_timeout", "session_ttl")
 
@@ -114,7 +116,9 @@ def _run_and_report(cluster: Cluster, command: _Command, arguments: argparse.Nam
 
 
 def _run_locked(cluster: Cluster, command: _Command, arguments: argparse.Namespace) -> int:
-    lock = cluster.lock(arguments.lock, timeout=arguments.wait)
+    # If this host is cut off, the command is still stopping when the session expires. The delay keeps the next one out.
+    delay_seconds = min(arguments.kill_after, DELAY_MS_MAX / 1000)
+    lock = cluster.lock(arguments.lock, timeout=arguments.wait, delay=delay_seconds)
     notice = nullcontext() if arguments.skip else _reporting_holder(lock)
     with ExitStack() as stack:
         with notice:

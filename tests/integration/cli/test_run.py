@@ -172,6 +172,20 @@ def test_the_command_does_not_outlive_a_killed_wrapper() -> None:
 
 
 @pytest.mark.slow
+def test_the_lock_stays_busy_while_a_cut_off_command_may_still_be_stopping(cluster: Cluster) -> None:
+    lock = cluster.lock("a")
+    kill_after = ("--kill-after", "7200")  # longer than the longest delay
+    assert run_to_completion(*kill_after, "a", "--", "true") == (0, "", "")
+    assert not lock.locked()
+    with running(*kill_after, "--session-ttl", "2", "a", "--", "sh", "-c", "echo ready; exec sleep 1000") as wrapper:
+        assert read_line(wrapper)
+        os.killpg(wrapper.pid, signal.SIGKILL)  # the cluster cannot tell this from a partition
+    until(lambda: lock.info().state != "held")
+    assert lock.info().state == "delayed"
+    assert run_to_completion("--skip", "a", "--", "echo", "ran") == (0, "", "")
+
+
+@pytest.mark.slow
 def test_killing_the_process_group_kills_the_whole_command() -> None:
     with running("a", "--", "sh", "-c", "sleep 1000 & echo $!; wait") as wrapper:
         grandchild = int(read_line(wrapper))
