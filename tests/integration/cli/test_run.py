@@ -180,7 +180,7 @@ def test_the_lock_stays_busy_while_a_cut_off_command_may_still_be_stopping(clust
     with running(*kill_after, "--session-ttl", "2", "a", "--", "sh", "-c", "echo ready; exec sleep 1000") as wrapper:
         assert read_line(wrapper)
         os.killpg(wrapper.pid, signal.SIGKILL)  # the cluster cannot tell this from a partition
-    until(lambda: lock.info().state != "held")
+    until(lambda: lock.info().state != "holding")
     assert lock.info().state == "delayed"
     assert run_to_completion("--skip", "a", "--", "echo", "ran") == (0, "", "")
 

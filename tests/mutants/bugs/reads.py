@@ -1,4 +1,4 @@
-"""Bugs that let a linearizable read miss a write that completed before the read began."""
+"""Bugs that let a read miss a write that it is guaranteed to see."""
 
 from __future__ import annotations
 
@@ -128,6 +128,18 @@ MUTANTS = (
                 "coordlib.node.etcd_log.log:EtcdLog._confirm_reads_gen",
                 "self._backlog.sent_index",
                 "_mutant_hit(self._records.index)",
+            )
+        ],
+    ),
+    Mutant(
+        "holder-reads-an-old-copy",
+        "a sequential map hides the previous holder's write, so a guarded increment is lost",
+        Seeds(6),
+        [
+            Edit(
+                "coordlib.api.maps.sequential:LocalMap._query",
+                "if grants or self.fresh_ms is None:",
+                "if _mutant_hit(self.fresh_ms is None):",
             )
         ],
     ),

@@ -37,6 +37,7 @@ from tests.simulation.campaign.workloads.inserts import Inserts
 from tests.simulation.campaign.workloads.load import Load
 from tests.simulation.campaign.workloads.load import draw_load as _draw_load
 from tests.simulation.campaign.workloads.lock_kinds import LockKinds
+from tests.simulation.campaign.workloads.locked_increments import LockedIncrements
 from tests.simulation.campaign.workloads.locks import Locks
 from tests.simulation.campaign.workloads.map_history import MapHistory
 from tests.simulation.campaign.workloads.map_transactions import MapTransactions
@@ -72,6 +73,7 @@ SERVICES: Final[tuple[type[Service], ...]] = (
     Recipes,
     LockKinds,
     Bursts,
+    LockedIncrements,
 )
 
 SOMETIMES: Final[dict[str, str]] = {
