@@ -120,14 +120,12 @@ class Activity:
         may_help: During closing, this activity is admitted while earlier work of one of these kinds is running.
 
     Attributes:
-        advice: How the application can make such work finish sooner, for the log of a `close()` that has to wait.
         loop: The event loop that runs a coroutine for which the owner is waiting, if any. The work cannot finish while
             that loop is blocked.
         origin: Set by the record if the activity begins during closing.
         is_admitted_for_handler: True for a lock that was admitted only because a handler was running.
     """
 
-    advice = ""
     loop: asyncio.AbstractEventLoop | None = None
     origin = _Origin.EARLIER
     is_admitted_for_handler = False
@@ -433,15 +431,13 @@ class Activities:
                 return
             waited = time.monotonic() - began
             if waited >= timeout_seconds:
-                message = "stopping without waiting any longer for %s, after %g s%s"
-                extra = {"event": "cluster.close-timeout"}
-                log.warning(message, _describe(unfinished), timeout_seconds, _advice_on(unfinished), extra=extra)
+                message = "stopping without waiting any longer for %s, after %g s"
+                log.warning(message, _describe(unfinished), timeout_seconds, extra={"event": "cluster.close-timeout"})
                 return
             if waited >= QUIET_SECONDS and not has_logged:
                 has_logged = True
-                message = "waiting for %s before stopping%s"
-                extra = {"event": "cluster.close-waiting"}
-                log.warning(message, _describe(unfinished), _advice_on(unfinished), extra=extra)
+                message = "waiting for %s before stopping"
+                log.warning(message, _describe(unfinished), extra={"event": "cluster.close-waiting"})
             time.sleep(POLL_SECONDS)
 
     def _able_to_finish(self) -> list[Activity]:
@@ -490,8 +486,3 @@ def _describe(activities: list[Activity]) -> str:
     if len(descriptions) > LISTED_MAX:
         text += " and more"
     return text
-
-
-def _advice_on(activities: list[Activity]) -> str:
-    """Return the advice of the first activity that has any, as a suffix for a log message."""
-    return next((f". {activity.advice}" for activity in activities if activity.advice), "")

@@ -46,11 +46,6 @@ class LockActivity(Activity):
       holders that check `should_stop`, even if they use a `with` block.
     """
 
-    advice = (
-        "A holder should loop until grant.should_stop. If it iterates over a watch or a subscription, write "
-        "`for change in changes.stop_with(grant):`"
-    )
-
     def __init__(self, record: Activities, acquisition: _AcquisitionView) -> None:
         # Only a running handler admits new locks. If blocks did too, threads would keep locking while a holder stops.
         may_help = () if acquisition.is_leadership else (ActivityKind.HANDLER,)
@@ -124,6 +119,8 @@ class LockActivity(Activity):
         details = [] if owner is None else [describe_owner(owner)]
         if self._acquisition.session.state is SessionState.SUSPENDED:
             details.append("while the cluster is not answering")
-        elif self._live_stop_checker is None:
-            details.append("which does not check grant.should_stop")
+        else:
+            if self._live_stop_checker is None:
+                details.append("which does not check grant.should_stop")
+            details.append("where any loop over a watch or subscription needs .stop_with(grant)")
         return f"lock {self.name!r} ({', '.join(details)})"

@@ -435,7 +435,7 @@ def test_a_plain_loop_keeps_waiting_and_closing_names_the_remedy(holder: str, ca
         closing.result()
 
     run_simulated(main)
-    assert "changes.stop_with(grant)" in caplog.text
+    assert "stop_with(grant)" in caplog.text
 
 
 # -- work that cannot finish while `close()` waits
