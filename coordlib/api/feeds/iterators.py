@@ -11,6 +11,7 @@ warning and continues, reloading the state if necessary.
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager, suppress
@@ -18,11 +19,13 @@ from typing import Any, Generic, Self, TypeVar
 
 from coordlib.api.base import AsyncBlock, Node
 from coordlib.api.feeds.feed import Feed
-from coordlib.api.locks.grants import Grant, notifying_on_stop
+from coordlib.api.locks.grants import Grant, stop_listeners_of
 from coordlib.errors import ClusterClosed, CoordError, NoQuorum, UsageError
 from coordlib.operations.request import FOREVER_MS, OpGen
 
 __all__ = ["AsyncFeedIterator", "FeedIterator", "FeedIteratorBase"]
+
+log = logging.getLogger("coordlib")
 
 T = TypeVar("T")
 
@@ -69,8 +72,10 @@ class FeedIteratorBase(Generic[T]):
                     export(change)
 
         The loop ends normally within about a second, even if more items are ready, so the code after it still runs.
-        That code must not assume that a particular item has arrived. If the grant was lost, the end of its block raises
-        `LockLost`. The iterator stays open and drops no item, so you can call this again with the next grant.
+        That code must not assume that a particular item has arrived. During an outage, the loop logs a warning instead
+        of raising NoQuorum, and ends if the grant is lost. The end of the grant's block then raises `LockLost`.
+
+        The iterator drops no item, but yields no more until you call this method again with the next grant.
 
         Raises:
             UsageError: `grant` is not the grant of a lock or an election, or this is a watch with a callback.
@@ -92,17 +97,22 @@ class FeedIteratorBase(Generic[T]):
 
     @contextmanager
     def _interruptible_wait(self) -> Iterator[None]:
-        """Interrupt the block's wait when the grant of `stop_with` should stop, because a poll outlasts an outage."""
-        grant = self._grant
-        if grant is None:
+        """Let the grant of `stop_with` interrupt the block's wait, and keep an outage from ending the loop."""
+        if self._grant is None:
             yield
             return
+        listeners = stop_listeners_of(self._grant)
+        listeners.append(self._interrupt)  # the poll would otherwise last as long as the request timeout
         try:
-            with notifying_on_stop(grant, self._interrupt):
-                yield
-        except (NoQuorum, ClusterClosed):
-            if not grant.should_stop:
+            yield
+        except NoQuorum as error:
+            if not self._has_ended:
+                log.warning("changes are not arriving: %s", error, extra={"event": "feed.stalled"})
+        except ClusterClosed:
+            if not self._has_ended:
                 raise
+        finally:
+            listeners.remove(self._interrupt)
 
     # -- the start
 
@@ -177,7 +187,7 @@ class FeedIterator(FeedIteratorBase[T], Iterator[T]):
     """A blocking iterator over a feed. Only one thread may use it at a time."""
 
     def __next__(self) -> T:
-        if not self._found and not self._has_ended:
+        while not self._found and not self._has_ended:
             with self._interruptible_wait():
                 self._node.run(self._wait_gen())
         if self._has_ended or not self._found:
@@ -200,7 +210,7 @@ class AsyncFeedIterator(FeedIteratorBase[T], AsyncIterator[T], AsyncBlock):
     """
 
     async def __anext__(self) -> T:
-        if not self._found and not self._has_ended:
+        while not self._found and not self._has_ended:
             with self._interruptible_wait():
                 await self._node.arun(self._wait_gen())
         if self._has_ended or not self._found:

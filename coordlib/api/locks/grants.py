@@ -11,8 +11,7 @@ SUSPENDED and LOST come from Apache Curator, the ZooKeeper client.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final, Literal, NoReturn, Protocol
 
@@ -30,7 +29,7 @@ __all__ = [
     "GrantState",
     "GrantStateName",
     "cancel_task",
-    "notifying_on_stop",
+    "stop_listeners_of",
 ]
 
 log = logging.getLogger("coordlib")
@@ -214,15 +213,9 @@ def cancel_task(grant: Grant) -> None:
         grant._acquisition.cancel_holders()
 
 
-@contextmanager
-def notifying_on_stop(grant: Grant, listener: Callable[[], None]) -> Iterator[None]:
-    """Call `listener` if `grant.should_stop` becomes true during the block. It may run anywhere, and must not block."""
-    listeners = grant._acquisition.stop_listeners
-    listeners.append(listener)
-    try:
-        yield
-    finally:
-        listeners.remove(listener)
+def stop_listeners_of(grant: Grant) -> list[Callable[[], None]]:
+    """Return the list of functions to call when `grant.should_stop` becomes true. They must not block."""
+    return grant._acquisition.stop_listeners
 
 
 GrantCallback = Callable[[Grant], Any]

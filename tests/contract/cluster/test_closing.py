@@ -395,19 +395,31 @@ def test_a_loop_continues_with_the_next_grant_where_it_has_stopped(cluster: coor
     assert seen == [("a", "held"), ("b", "held")]
 
 
-def test_a_loop_that_stops_with_its_grant_still_raises_in_an_outage_while_the_lock_is_held() -> None:
-    def main(cluster: coordlib.Cluster) -> None:
-        with cluster.lock("a") as grant, cluster.map("jobs").watch() as changes:
-            is_waiting.append(True)
-            with pytest.raises(coordlib.NoQuorum):
-                list(changes.stop_with(grant))
+@pytest.mark.parametrize("kind", ["watch", "subscription", "observer"])
+def test_a_loop_outlasts_an_outage_for_as_long_as_its_grant_does(kind: str, caplog: pytest.LogCaptureFixture) -> None:
+    """An error would skip the code after the loop, which waits for the holder's jobs."""
 
-    is_waiting: list[bool] = []
+    def main(cluster: coordlib.Cluster) -> None:
+        with cluster.lock("a") as grant, ITERATORS[kind](cluster) as items:
+            for item in items.stop_with(grant):
+                received.append(item)
+
+    def change(cluster: coordlib.Cluster) -> None:
+        cluster.map("jobs")["a"] = 1
+        cluster.stream("order-1").append(("Paid", {}))
+        cluster.group("workers").join()
+
+    received: list[object] = []
     with Simulation(1, members=1, session_ttl=100) as sim:
-        application = sim.start("c1", main)
-        sim.run_until(lambda: bool(is_waiting), seconds=60)
-        sim.isolate("c1")
-        sim.run_until(lambda: application.is_done, seconds=1000)
+        sim.start("client", main)
+        sim.run(5)
+        received.clear()
+        sim.isolate("client")
+        sim.run(30)
+        sim.heal()
+        sim.start("n1", change)
+        sim.run_until(lambda: bool(received), seconds=60)
+    assert "changes are not arriving" in caplog.text
 
 
 def test_stop_with_needs_a_grant_and_a_loop(cluster: coordlib.Cluster) -> None:
