@@ -17,8 +17,8 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from contextvars import Context
 from datetime import UTC, datetime
 from functools import partial
@@ -365,9 +365,10 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
             yield from self._wait_gen()
         if self._is_closed:
             return
-        # Take the change only if the callback may run, because `revision` counts it as delivered from then on.
-        with self._running_callback() as may_run:
-            if not may_run:
+        # Entering the activity raises if the cluster object is closing. Take the change only afterwards, because
+        # `revision` counts a change as delivered as soon as it has been taken.
+        with self._new_callback_activity():
+            if self._is_closed:
                 return
             if self._change_in_callback is None:
                 self._change_in_callback = self._take()
@@ -376,17 +377,14 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
             yield from self._call_and_log_errors_gen(partial(self._on_change, change))
             self._change_in_callback = None
 
-    @contextmanager
-    def _running_callback(self) -> Iterator[bool]:
+    def _new_callback_activity(self) -> _CallbackActivity:
         """
-        Register a call of a callback, and yield False if the watch is closed. Raise `ClusterClosed` during closing.
+        Return the activity for the next call of a callback. After entering it, check `_is_closed` again.
 
-        Invariant: a call is either skipped or seen by `_leave_block_gen`. This method registers the call and then reads
-        `_is_closed`, while that one sets `_is_closed` and then looks for the call.
+        The call is then either skipped or seen by `_leave_block_gen`, which closes the watch before it looks for one.
         """
-        with _CallbackActivity(self._node, self._name) as activity:
-            self._latest_callback = activity
-            yield not self._is_closed
+        self._latest_callback = _CallbackActivity(self._node, self._name)
+        return self._latest_callback
 
     def _leave_block_gen(self, wait_ms: int) -> OpGen[None]:
         """Close the watch, and wait for a running callback, which an enclosing lock or election may be protecting."""
@@ -395,19 +393,19 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         if callback is None or callback.encloses_caller:
             return
         deadline_ms = self._node.clock() + wait_ms
-        try:
-            while callback.is_unfinished and self._node.clock() < deadline_ms:
+        cancellation = None
+        while callback.is_unfinished and self._node.clock() < deadline_ms:
+            try:
                 yield Pause(POLL_SECONDS)
-        finally:
-            if callback.is_unfinished:
-                log.warning(
-                    "watch of map %r: its block has ended while the callback is still running, so an enclosing lock no "
-                    "longer protects that call. The block waits for at most %g s, and a plain `with` in an event loop "
-                    "cannot wait at all",
-                    self._name,
-                    HUNG_MS / 1000,
-                    extra={"event": "watch.unfinished", "map": self._name},
-                )
+            except BaseException as error:
+                if not (self.needs_loop and isinstance(error, asyncio.CancelledError)):
+                    raise
+                cancellation = error  # put off until the callback has returned, as by a `TaskGroup`
+        if callback.is_unfinished:
+            why = f"it has waited for {wait_ms / 1000:g} s" if wait_ms else "it must not block this thread's event loop"
+            self._warn("watch.unfinished", "its block has ended while the callback is still running", why)
+        if cancellation is not None:
+            raise cancellation
 
     def _track_reported_key(self, change: Change[K, V]) -> None:
         if change.value is ABSENT:
@@ -454,8 +452,8 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         """Call `on_reload`, queue the changes that report a scan, and make the feed continue after `revision`."""
         rows = self._rows_of_reload(revision, keys_and_values)
         if self._on_reload is not None and not self._is_closed:
-            with self._running_callback() as may_run:
-                if may_run:
+            with self._new_callback_activity():
+                if not self._is_closed:
                     yield from self._call_and_log_errors_gen(self._on_reload)
         self._revision_before_reload = self.revision
         self._feed.move_to(revision, rows)
@@ -521,8 +519,8 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     def _log_exception(self, text: str) -> None:
         log.exception("watch of map %r: %s", self._name, text, extra={"event": "watch.failed", "map": self._name})
 
-    def _warn(self, event: str, text: str, error: CoordError) -> None:
-        log.warning("watch of map %r: %s (%s)", self._name, text, error, extra={"event": event, "map": self._name})
+    def _warn(self, event: str, text: str, why: CoordError | str) -> None:
+        log.warning("watch of map %r: %s (%s)", self._name, text, why, extra={"event": event, "map": self._name})
 
 
 async def _call_in_task(callback: Callable[[], object]) -> None:
@@ -621,7 +619,7 @@ class AsyncWatch(WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
 
     With `on_change=`, `async with` waits as `Map.watch` does. Without `async with`, such a watch reports every current
     key first if the reply takes more than a second. Leaving the block waits up to 10 seconds for a running callback,
-    even if the task was cancelled, and never cancels the callback.
+    even if the task is cancelled, and never cancels the callback.
 
     .. versionadded:: 0.1
     """

@@ -175,21 +175,29 @@ def test_leaving_the_block_waits_a_limited_time_for_the_running_callback(
 
 
 @pytest.mark.parametrize("consistency", ["linearizable", "eventual"])
-def test_a_cancelled_task_lets_the_callback_finish_before_it_leaves_the_block(consistency: Any) -> None:
+@pytest.mark.parametrize("cancellations", [1, 3])
+def test_a_cancelled_task_lets_the_callback_finish_before_it_leaves_the_block(
+    consistency: Any, cancellations: int
+) -> None:
     ended = []
 
     async def main(cluster: coordlib.AsyncCluster) -> None:
         async def on_change(change: object) -> None:
-            timeout.reschedule(0)
-            await asyncio.sleep(4)
+            for _ in range(cancellations):
+                watching.cancel()
+                await asyncio.sleep(1)
             ended.append("callback")
 
-        m = cluster.map("m", consistency=consistency)
-        with pytest.raises(TimeoutError):
-            async with asyncio.timeout(None) as timeout, m.watch(on_change=on_change):
+        async def watch() -> None:
+            m = cluster.map("m", consistency=consistency)
+            async with m.watch(on_change=on_change):
                 if isawaitable(writing := m.put("a", 1)):
                     await writing
                 await asyncio.Event().wait()
+
+        watching = asyncio.create_task(watch())
+        with pytest.raises(asyncio.CancelledError):
+            await watching
         ended.append("block")
 
     run_simulated(main)
