@@ -564,9 +564,6 @@ class Watch(WatchBase[K, V], FeedIterator[Change[K, V]]):
     continues. The same happens at once in an event loop, which must not be blocked. `close()` never waits.
 
     .. versionadded:: 0.1
-
-    .. versionchanged:: 0.7
-        Leaving the block waits for a running callback.
     """
 
     needs_loop = False
