@@ -19,7 +19,7 @@ from typing import Any, Final, ParamSpec, TypeVar, overload
 from coordlib.api.activities import Activity, ActivityKind
 from coordlib.api.base import Node, ask_gen
 from coordlib.api.decorators import check_function, check_result
-from coordlib.api.locks.acquisition import Acquisition, Hold
+from coordlib.api.locks.acquisition import Acquisition, Hold, hold_references
 from coordlib.api.locks.spec import lock_spec
 from coordlib.api.recipes.elections import LOCK_PREFIX, AsyncElection, Campaign, Election, lock_name_of
 from coordlib.api.routing import shard_for
@@ -86,14 +86,16 @@ class LeaderOnly:
         leadership = self._node.run(self._leadership_gen())
         if leadership is _NotLeading.VACANT:
             # A campaign that wins is never resigned here, so this process stays the leader for later calls.
-            Election(self._node, self._name).campaign(blocking=False)
+            with _for_the_process():
+                Election(self._node, self._name).campaign(blocking=False)
             leadership = self._node.run(self._leadership_gen())  # another thread of this process may have won
         return None if isinstance(leadership, _NotLeading) else leadership
 
     async def _atry_to_lead(self) -> Acquisition | None:
         leadership = await self._node.arun(self._leadership_gen())
         if leadership is _NotLeading.VACANT:
-            await AsyncElection(self._node, self._name).campaign(blocking=False)
+            with _for_the_process():
+                await AsyncElection(self._node, self._name).campaign(blocking=False)
             leadership = await self._node.arun(self._leadership_gen())
         return None if isinstance(leadership, _NotLeading) else leadership
 
@@ -143,6 +145,14 @@ class _LeaderCall(Activity):
     @property
     def is_running(self) -> bool:
         return not self._campaign.lost
+
+
+@contextmanager
+def _for_the_process() -> Iterator[None]:
+    """Keep the block's campaign out of the caller's context, whose code is only under the leadership during a call."""
+    own_holds = hold_references.get()
+    yield
+    hold_references.set(own_holds)  # a campaign that raises leaves no hold behind
 
 
 @contextmanager
