@@ -46,10 +46,6 @@ log = logging.getLogger("coordlib")
 LOST_HOLDS_MAX: Final = 100
 """The number of acquisitions that a lock object remembers after they were lost without being released."""
 
-_FILTER_ADVICE: Final = (
-    'If the lock protects no rows, call warnings.filterwarnings("ignore", "this lock would pass on")'
-)
-
 
 class LockBase:
     """
@@ -261,12 +257,14 @@ class LockBase:
         on entry, because one that begins inside `atomic()` also ends inside it.
         """
         why = explain_early_release()
-        if why and not self._spec.is_internal and not self._outlasts_hold():
-            warnings.warn(f"{why}. {_FILTER_ADVICE}", RuntimeWarning, stacklevel=3)
-
-    def _outlasts_hold(self) -> bool:
-        """Return True if a transaction or an outer hold of an rlock keeps the lock after the caller's hold."""
-        return current_keeper(self._node) is not None or (self._is_reentrant and self._is_owned())
+        if not why or self._spec.is_internal:
+            return
+        if current_keeper(self._node) is not None or (self._is_reentrant and self._is_owned()):
+            return  # a transaction or an outer hold keeps the lock for longer
+        # The lock's name is left out, because Python remembers every distinct message, and names are unlimited.
+        subject = f"the lock of {self._spec.function}()" if self._spec.function else "the lock"
+        advice = f'If {subject} protects no rows, call warnings.filterwarnings("ignore", "this lock would pass on")'
+        warnings.warn(f"{why}. {advice}", RuntimeWarning, stacklevel=3)
 
     def _is_owned(self) -> bool:
         """Return True if the caller holds the lock. `threading.Condition` calls this too."""

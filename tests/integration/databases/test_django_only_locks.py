@@ -6,6 +6,7 @@ Each project runs in its own interpreter, because Django can only be configured 
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from textwrap import dedent
@@ -56,6 +57,22 @@ def test_a_lock_inside_atomic_warns_at_the_applications_line_and_shows_its_filte
         use_locks()
     """
     assert run(PROJECT, program).split() == ["<string>"] * 3
+
+
+def test_the_warning_names_each_locked_function() -> None:
+    program = """
+        @cluster.locked("a")
+        def pay(): ...
+
+        @cluster.locked("a", if_held="skip")
+        def refund(): ...
+
+        with warnings.catch_warnings(record=True, action="default") as caught, transaction.atomic():
+            for function in (pay, pay, refund):
+                function()
+        print(*(warning.message for warning in caught))
+    """
+    assert re.findall(r"the lock of (\w+)", run(PROJECT, program)) == ["pay", "refund"]
 
 
 def test_locks_that_outlast_the_commit_and_internal_locks_do_not_warn() -> None:
