@@ -271,7 +271,7 @@ class Ids(_IdsBase):
         """
         Return the time, worker and sequence number of an id from this generator, and the process that minted it.
 
-        The id is decoded with the layout that the cluster has stored for the name, even if this object has another.
+        The id is decoded with the layout that the name's first use has fixed, or with this object's if there was none.
         The result's `node` is the name of the client that held the worker number at that time. The cluster only
         remembers the last 8 windows of each worker, so `node` is None for older ids.
 
