@@ -43,6 +43,7 @@ class FeedIteratorBase(Generic[T]):
     """
 
     _grant: Grant | None = None  # see `stop_with`
+    _has_callback = False  # a watch may deliver its items to a function instead of a loop
 
     def __init__(self, node: Node, feed: Feed, has_start: bool) -> None:
         self._node = node
@@ -84,6 +85,11 @@ class FeedIteratorBase(Generic[T]):
         """
         if not isinstance(grant, Grant):
             raise UsageError(f"stop_with() takes the grant of a lock or an election; got {grant!r}")
+        if self._has_callback:
+            raise UsageError(
+                "stop_with() ends a loop, but this watch has a callback. Put the watch's `with` block inside the "
+                "lock's, and loop there until grant.should_stop"
+            )
         self._grant = grant
         return self
 

@@ -31,7 +31,6 @@ from coordlib.api.context.paging import scan_gen
 from coordlib.api.encoding.codec import Span, decode_key, encode_key
 from coordlib.api.feeds.feed import RETRY_SECONDS
 from coordlib.api.feeds.iterators import AsyncFeedIterator, FeedIterator, FeedIteratorBase
-from coordlib.api.locks.grants import Grant
 from coordlib.api.maps.changes import MapFeed, changes_query, check_callable, revision_gen, single_key_span
 from coordlib.api.owners import Owner, has_finished, runs_in_parallel
 from coordlib.errors import (
@@ -181,14 +180,6 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         self._overdue_watches.discard(self)
         super().close()
 
-    def stop_with(self, grant: Grant) -> Self:
-        if self._owner is not None:
-            raise UsageError(
-                "stop_with() ends a loop, but this watch has a callback. Put the watch's `with` block inside the "
-                "lock's, and loop there until grant.should_stop"
-            )
-        return super().stop_with(grant)
-
     @property
     def revision(self) -> Revision:
         """
@@ -320,6 +311,7 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         self._check_callback(on_change, "on_change")
         if on_reload:
             self._check_callback(on_reload, "on_reload")
+        self._has_callback = True
         self._on_change = on_change
         self._on_reload = on_reload
         self._reported_keys = set()
@@ -645,8 +637,7 @@ class AsyncWatch(WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
         return self
 
     async def __aenter__(self) -> Self:
-        has_callback = self._task is not None
-        if has_callback:
+        if self._has_callback:
             await self._node.arun(self._wait_briefly_for_start_gen())
         else:
             await self._node.arun(self._fetch_start_gen())
