@@ -57,8 +57,9 @@ def shrink(plan: Plan, check: str, attempt: Attempt, *, attempts_max: int = 120)
         size //= 2
     for name in ("settings", "forming", "network", "disk", "clock"):
         still_fails(replace(best, calm=(*best.calm, name)))
-    for name in plan.load.weights:
-        if len(best.without) + 1 < len(plan.load.weights):
+    services = [name for name, weight in plan.load.weights.items() if weight > 0]
+    for name in services:
+        if len(best.without) + 1 < len(services):
             still_fails(replace(best, without=(*best.without, name)))
     for clients in range(plan.clients):
         if still_fails(replace(best, clients=clients)):
