@@ -154,7 +154,7 @@ class Ids(Service):
             self._close(client)
         elif drawn > 1 - INSPECT_SHARE and client.recent_ids:
             self._inspect(client, stream)
-        elif drawn > 1 - INSPECT_SHARE - SKIP_SHARE and self._may_skip:
+        elif self._may_skip and (drawn > 1 - INSPECT_SHARE - SKIP_SHARE or self._is_taking_snapshot()):
             self._skip(worker, stream)
         elif stream.random() < EXCLUDE_SHARE:
             self._exclude(client, stream)
@@ -374,6 +374,10 @@ class Ids(Service):
 
         what = f"exclude worker numbers {worker_numbers} and ids up to {up_to} of {generator.name}"
         self.env.begin(client.worker, self.name, what, exclude_gen(), close_afterwards)
+
+    def _is_taking_snapshot(self) -> bool:
+        """Return True while any member is taking a snapshot. A run's only skip would rarely meet one by chance."""
+        return any(member.machine._open_snapshot_count for member in self.env.world.up_members)
 
     def _skip(self, worker: Worker, stream: RandomStream) -> None:
         """Make the cluster skip all ids before a chosen time, as an operator does after restoring a backup."""
