@@ -15,8 +15,8 @@ from typing import Any, Final
 
 from coordlib import patches
 from coordlib.api.transactions.exports import ExportedCall, note_pool_wait
-from coordlib.contrib.web import HEADER, VOTE_HEADER
-from coordlib.contrib.web.caller import Origins, receive_response
+from coordlib.contrib.web import HEADER
+from coordlib.contrib.web.caller import Origins
 from coordlib.errors import ConfigError
 from coordlib.patches import Function, Library, Patch, When
 from coordlib.system import fork
@@ -95,7 +95,7 @@ class ClientMiddleware:
             # The response or the error refers to these headers, and would expose the transaction header.
             request.headers.popall(HEADER, None)
         try:
-            receive_response(call, response.status, response.headers.get(VOTE_HEADER))
+            self._origins.receive(call, request.method, str(request.url), response.status, response.headers)
             _limit_reads(response, call.timeout)
         except BaseException:
             response.close()

@@ -19,8 +19,8 @@ from types import ModuleType
 from typing import Any, Self
 
 from coordlib.api.transactions.exports import ExportedCall, note_pool_wait
-from coordlib.contrib.web import HEADER, VOTE_HEADER
-from coordlib.contrib.web.caller import Origins, receive_response
+from coordlib.contrib.web import HEADER
+from coordlib.contrib.web.caller import Origins
 from coordlib.system import fork
 
 with fork.importing_extra("httpx"):
@@ -139,9 +139,9 @@ class Transport(_installed.BaseTransport):  # type: ignore[misc]
         with cluster.transaction():
             client.post("http://inventory:8000/reserve", json={"sku": "A-1"})
 
-    Inside a transaction, requests to one of `origins` take part in it. Other requests, including redirects to other
-    origins, are sent without the transaction header. A request raises the same errors as `ExportedCall.receive`. If it
-    gets no response, the transaction aborts.
+    Inside a transaction, requests to one of `origins` take part in it. Other requests are sent without the transaction
+    header, so a redirect that would repeat a writing request elsewhere raises `TransactionRefused`. A request also
+    raises the errors of `ExportedCall.receive`. If it gets no response, the transaction aborts.
 
     Once a service has voted yes, a further request to it raises `UsageError` without being sent, and the transaction
     aborts. `coordlib.contrib.web.independent_calls` and `coordlib.independent` make exceptions to that rule. A
@@ -172,7 +172,7 @@ class Transport(_installed.BaseTransport):  # type: ignore[misc]
             request.extensions["trace"] = wait.trace
             response = sender.handle_request(request)
         try:
-            receive_response(call, response.status_code, response.headers.get(VOTE_HEADER))
+            self._origins.receive(call, request.method, str(request.url), response.status_code, response.headers)
         except BaseException:
             response.close()
             raise
@@ -204,7 +204,7 @@ class AsyncTransport(_installed.AsyncBaseTransport):  # type: ignore[misc]
             request.extensions["trace"] = wait.atrace
             response = await sender.handle_async_request(request)
         try:
-            receive_response(call, response.status_code, response.headers.get(VOTE_HEADER))
+            self._origins.receive(call, request.method, str(request.url), response.status_code, response.headers)
         except BaseException:
             await response.aclose()
             raise

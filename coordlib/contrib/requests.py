@@ -13,8 +13,8 @@ from copy import copy
 from typing import Any, TypedDict, Unpack
 
 from coordlib.api.transactions.exports import ExportedCall, note_pool_wait
-from coordlib.contrib.web import HEADER, VOTE_HEADER
-from coordlib.contrib.web.caller import Origins, receive_response
+from coordlib.contrib.web import HEADER
+from coordlib.contrib.web.caller import Origins
 from coordlib.system import fork
 
 with fork.importing_extra("requests"):
@@ -38,12 +38,16 @@ class Adapter(HTTPAdapter):
     """
     A transport adapter for requests that propagates the current transaction to other services.
 
-    Mount it on a session, and list the origins of the services that should take part::
+    List the origins of the services that should take part, and mount it on a session::
 
+        origins = ["https://inventory:8000"]
         session = requests.Session()
-        session.mount("http://", Adapter(["http://inventory:8000"]))
+        adapter = Adapter(origins)
+        for prefix in ["http://", "https://", *origins]:
+            session.mount(prefix, adapter)
 
-    It behaves like `coordlib.contrib.httpx.Transport`.
+    It behaves like `coordlib.contrib.httpx.Transport`. A session uses only the adapter with the longest matching
+    prefix, so a request that goes to another adapter stays outside the transaction.
 
     Args:
         options: Keyword arguments for `HTTPAdapter`.
@@ -60,7 +64,9 @@ class Adapter(HTTPAdapter):
     def send(
         self, request: requests.PreparedRequest, stream: bool = False, timeout: Any = None, *args: Any, **options: Any
     ) -> requests.Response:
-        call = self._origins.export(request.method or "", request.url or "")
+        method = request.method or ""
+        url = request.url or ""
+        call = self._origins.export(method, url)
         # Change only a copy, because the library builds redirects from the original, and they may go to other hosts.
         request = request.copy()
         request.headers.pop(HEADER, None)  # a header that was copied from another request must not be sent
@@ -74,7 +80,7 @@ class Adapter(HTTPAdapter):
             response = super().send(request, stream, timeout, *args, **options)
         del request.headers[HEADER]  # `response.request` would otherwise expose the transaction header
         try:
-            receive_response(call, response.status_code, response.headers.get(VOTE_HEADER))
+            self._origins.receive(call, method, url, response.status_code, response.headers)
         except BaseException:
             response.close()
             raise

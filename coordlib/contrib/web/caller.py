@@ -2,7 +2,7 @@
 The caller's half of a transaction over HTTP, which the adapters for HTTP clients share.
 
 Before a client sends a request, `Origins.export` registers it with the current transaction, which provides the
-transaction header. The callee returns its vote in a header of the response, and `receive_response` passes that to the
+transaction header. The callee returns its vote in a header of the response, and `Origins.receive` passes that to the
 transaction.
 """
 
@@ -10,19 +10,20 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from http import HTTPStatus
 from typing import Final
-from urllib.parse import unquote, urlsplit
+from urllib.parse import unquote, urljoin, urlsplit
 
 from coordlib.api.context.lookup import innermost_scope
 from coordlib.api.context.scope import Scope
 from coordlib.api.transactions.exports import ExportedCall, export_gen, note_callee_failure
 from coordlib.contrib.web.headers import HEADER, REJECTED_VOTE, VOTE_HEADER
+from coordlib.databases.row_locks import SAFE_METHODS
 from coordlib.errors import HEADER_REJECTION, ConfigError
 from coordlib.patches.thread_pools import running_job
 
-__all__ = ["Origins", "receive_response"]
+__all__ = ["Origins"]
 
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 _HOST: Final = re.compile(r"[a-z0-9._:-]+")  # hosts as clients send them; any other form would never match
@@ -68,6 +69,39 @@ class Origins:
             return None
         scope, service = route
         return await scope.node.arun(export_gen(scope, method, service, _path_of(url)))
+
+    def receive(self, call: ExportedCall, method: str, url: str, status: int, headers: Mapping[str, str]) -> None:
+        """
+        Pass the vote in a response's `headers` to `call`. This raises the errors of `ExportedCall.receive`.
+
+        Raises:
+            TransactionRefused: The response redirects a writing request to a URL that belongs to none of the services.
+        """
+        vote = headers.get(VOTE_HEADER)
+        call.receive(vote, description=f"with status {status} and {_explain_missing_vote(status, vote)}")
+        # A vote of no can be an ordinary answer of the application, as with status 404. Only after a server error or a
+        # refusal does it count as a failure, which is logged. `note_callee_failure` does nothing for any other vote.
+        if status >= HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.FORBIDDEN:
+            note_callee_failure(call)
+        if _is_repeated(method, status) and method not in SAFE_METHODS and "Location" in headers:
+            self._check_redirect(method, url, headers["Location"])
+
+    def _check_redirect(self, method: str, url: str, location: str) -> None:
+        """Refuse the transaction if a request would leave it by following a redirect from `url` to `location`."""
+        try:
+            target = urljoin(url, location)
+            origin, _ = _split(target)
+        except ValueError:
+            return  # no client can follow it
+        scope = innermost_scope()
+        if scope is not None and self._route(target) is None:
+            raise scope.refuse(
+                "unsupported",
+                f"{method} {_path_of(url)} was redirected to {origin}{_path_of(target)}, which belongs to no listed "
+                "service and would commit independently. Request the final path directly, for example with its "
+                "trailing slash, or make the gateway keep the host and the scheme. If the redirect is deliberate, send "
+                "the request in `with coordlib.independent():`",
+            )
 
     def _route(self, url: str) -> tuple[Scope, str] | None:
         """Return the transaction and the service of a request, or None if it takes part in no transaction."""
@@ -143,14 +177,11 @@ def _path_of(url: str) -> str:
     return unquote(urlsplit(url).path) or "/"
 
 
-def receive_response(call: ExportedCall, status: int, vote: str | None) -> None:
-    """Pass the vote header of a response to `call`. This raises the errors of `ExportedCall.receive`."""
-    description_if_invalid = f"with status {status} and {_explain_missing_vote(status, vote)}"
-    call.receive(vote, description=description_if_invalid)
-    # A vote of no can be an ordinary answer of the application, as with status 404. Only after a server error or a
-    # refusal does it count as a failure, which is logged. `note_callee_failure` does nothing for any other vote.
-    if status >= HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.FORBIDDEN:
-        note_callee_failure(call)
+def _is_repeated(method: str, status: int) -> bool:
+    """Return True if a client may follow a response by repeating the request's method (RFC 9110, section 15.4)."""
+    if status in (HTTPStatus.MOVED_PERMANENTLY, HTTPStatus.FOUND):
+        return method != "POST"  # clients change only a POST to a GET
+    return status in (HTTPStatus.TEMPORARY_REDIRECT, HTTPStatus.PERMANENT_REDIRECT)
 
 
 def _explain_missing_vote(status: int, vote: str | None) -> str:

@@ -86,7 +86,7 @@ def test_requests_follow_the_transaction_unless_they_are_unlisted_or_exempt(shop
     with serving(shop.app) as other, pytest.raises(Undo), shop.transaction():
         with coordlib.independent():
             post(library, url, "/exempt/200", headers={HEADER: "copied"})
-        post(library, url, f"/undone/307?{other}/payment/200")
+        post(library, url, f"/undone/303?{other}/payment/200")
         raise Undo
     with shop.transaction(), independent_calls():
         assert post(library, url, f"/nothing/303?{url}/redirected/200") == "done"

@@ -262,14 +262,14 @@ def test_only_listed_origins_take_part_even_after_a_redirect(shop: Shop, library
     with serving(shop.app) as listed, serving(shop.app) as other:
         client: Any = requests.Session()
         client.trust_env = False
-        client.mount("http://", Adapter([listed]))
+        client.mount(listed, Adapter([listed]))
         if library == "httpx":
             client = httpx.Client(
                 transport=Transport([listed], transport=httpx.HTTPTransport(verify=False)), follow_redirects=True
             )
         with client:
             with pytest.raises(Undo), shop.transaction():
-                client.post(f"{listed}/undone/307?{other}/payment/200")
+                client.post(f"{listed}/undone/303?{other}/payment/200")
                 raise Undo
             with shop.transaction(), independent_calls():
                 client.post(f"{listed}/nothing/307?{listed}/a%20b/200")

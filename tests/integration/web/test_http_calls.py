@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import os
+import re
 import shutil
 import socket
+import ssl
 import subprocess
+import textwrap
 from collections.abc import Generator, Iterator
 from contextlib import closing, contextmanager
 from contextvars import Context
@@ -19,6 +23,7 @@ import httpx
 import httpx2
 import pytest
 import requests
+import trustme
 
 import coordlib
 from coordlib.api.transactions.coordinator import Coordinator
@@ -158,6 +163,77 @@ def test_a_request_is_refused_if_resolving_its_dots_changes_its_service(
         pytest.raises(coordlib.TransactionRefused, match="was not sent"),
     ):
         asyncio.run(post())
+
+
+CLIENTS = ["httpx", "async httpx", "requests", "aiohttp"]
+
+
+def send(library: str, origin: str, method: str, path: str) -> int:
+    """Send a request with a client that lists `origin` and follows no redirects, and return the status."""
+
+    async def send_async() -> int:
+        if library == "aiohttp":
+            async with (
+                aiohttp.ClientSession(middlewares=[ClientMiddleware(origin)]) as session,
+                session.request(method, origin + path, allow_redirects=False) as response,
+            ):
+                return response.status
+        async with httpx.AsyncClient(transport=AsyncTransport(origin)) as client:
+            return (await client.request(method, origin + path)).status_code
+
+    if library == "httpx":
+        with httpx.Client(transport=Transport(origin)) as client:
+            return client.request(method, origin + path).status_code
+    if library == "requests":
+        with requests.Session() as session:
+            session.trust_env = False
+            session.mount(origin, Adapter(origin))
+            return session.request(method, origin + path, allow_redirects=False).status_code
+    return asyncio.run(send_async())
+
+
+@pytest.mark.parametrize("library", CLIENTS)
+def test_a_redirect_that_would_repeat_a_write_at_an_unlisted_url_is_refused(shop: Shop, library: str) -> None:
+    with serving(shop.app) as url:
+        for method, status in [("POST", 307), ("POST", 308), ("PUT", 301), ("DELETE", 302)]:
+            with (
+                pytest.raises(TransactionAborted, match="was redirected"),
+                shop.transaction(),
+                pytest.raises(coordlib.TransactionRefused, match=r"to http://backend:80/charges/, .*independent\(\)"),
+            ):
+                send(library, url, method, f"/stock/{status}?//backend/charges/")
+    assert shop.names() == []
+
+
+@pytest.mark.parametrize("library", CLIENTS)
+def test_other_redirects_are_accepted(shop: Shop, library: str) -> None:
+    with serving(shop.app) as url, shop.transaction():
+        for method, status in [("POST", 301), ("POST", 302), ("PUT", 303), ("GET", 307), ("POST", 201)]:
+            assert send(library, url, method, f"/nothing/{status}?http://elsewhere/") == status
+        assert send(library, url, "POST", "/nothing/307?/charges/") == 307
+        with coordlib.independent():
+            assert send(library, url, "PUT", "/nothing/307?http://uploads/") == 307
+
+
+@pytest.mark.parametrize("source", ["reference", "docstring"])
+@pytest.mark.parametrize("own_prefix", ["https://", "{url}"])
+def test_the_recipe_for_requests_reaches_a_service_over_tls(shop: Shop, source: str, own_prefix: str) -> None:
+    page = Path(__file__).resolve().parents[3] / "docs/reference/web-services.md"
+    text = page.read_text("utf-8") if source == "reference" else inspect.getdoc(Adapter) or ""
+    (recipe,) = re.findall(r"^ *adapter = Adapter\(origins\).*\n(?:.+\n)+", text, re.MULTILINE)
+    authority = trustme.CA()
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    authority.issue_cert("127.0.0.1").configure_cert(tls)
+    with serving(shop.app, tls) as url, requests.Session() as session, authority.cert_pem.tempfile() as trusted:
+        session.trust_env = False
+        session.mount(own_prefix.format(url=url), requests.adapters.HTTPAdapter(max_retries=1))
+        exec(textwrap.dedent(recipe), {"Adapter": Adapter, "origins": [url], "session": session})
+        with pytest.raises(Undo), shop.transaction():
+            session.post(f"{url}/undone/200", verify=trusted).raise_for_status()
+            raise Undo
+        with shop.transaction():
+            session.post(f"{url}/stock/200", verify=trusted).raise_for_status()
+    assert shop.names() == ["stock"]
 
 
 def test_dots_are_accepted_outside_a_transaction_or_if_they_do_not_change_the_service(
