@@ -9,7 +9,7 @@ The patches are declared in `catalogue`. `fits` checks that the method itself fi
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from coordlib.databases.django import catalogue
 from coordlib.databases.django.internals import AtomicState, Connection
@@ -26,7 +26,6 @@ from django.utils.connection import BaseConnectionHandler
 __all__ = [
     "View",
     "check_patches",
-    "connect_driver",
     "driver_of",
     "guard_durable_blocks",
     "replace_lookup",
@@ -34,7 +33,6 @@ __all__ = [
     "wrap_views",
 ]
 
-T = TypeVar("T")
 View = Callable[..., Any]
 ViewDecorator = Callable[[View, list[str]], View]
 
@@ -57,16 +55,6 @@ def driver_of(alias: str) -> str:
     """Return the name of the driver package that Django uses for the database `alias`, such as "psycopg"."""
     driver_module = getattr(db.connections.create_connection(alias), "Database", None)
     return getattr(driver_module, "__name__", "")
-
-
-def connect_driver(alias: str, connect: Callable[..., T], changes: dict[str, Any]) -> T:
-    """
-    Open a raw driver connection to the database `alias`, bypassing Django's pool.
-
-    `connect` is called with the driver's own connect function and the connection parameters, updated with `changes`.
-    """
-    wrapper = db.connections.create_connection(alias)
-    return connect(wrapper.Database.connect, **(wrapper.get_connection_params() | changes))
 
 
 def guard_durable_blocks(is_allowed: Callable[[Connection], bool]) -> None:

@@ -14,7 +14,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from functools import partial
 from typing import Any, Final
 
 from coordlib.credentials import hides_credentials
@@ -22,6 +21,7 @@ from coordlib.databases.base import cleaning_up, explain_repeatable_read
 from coordlib.databases.django import patching
 from coordlib.databases.django.atomic_requests import mark_atomic_requests, take_over, try_to_commit_early
 from coordlib.databases.django.branches import DECORATOR_ADVICE, DjangoBranch, SavepointBranch, allows_durable_block
+from coordlib.databases.django.connector import Connector
 from coordlib.databases.django.internals import Connection, Guard
 from coordlib.databases.django.lookup import (
     CONNECTION_IN_USE,
@@ -33,7 +33,7 @@ from coordlib.databases.django.lookup import (
 from coordlib.databases.django.registered import SERVER_KINDS, AliasResource, FindTransaction, aliases_of, attached
 from coordlib.databases.django.tenants import capture_tenant
 from coordlib.databases.django.thread_locals import THREAD_LOCALS
-from coordlib.databases.orm import Adapter, check_driver, connect_within, make_adapter
+from coordlib.databases.orm import Adapter, check_driver, make_adapter
 from coordlib.databases.postgresql.second_route import check_finish_via
 from coordlib.errors import ConfigError, UsageError
 from coordlib.frameworks import HookContext, frameworks, independent_aliases
@@ -242,9 +242,9 @@ class Django(AliasResource):
         # Without the lock, simultaneous first requests would replace each other's adapter, whose connections then leak.
         with self._adapter_lock.get():
             if self._adapter is None or self._adapter_made_for != wanted:
-                adapter = self._make_adapter(self._connect)
+                adapter = self._make_adapter({})
                 if self._finish_via is not None and not self.is_test_database:
-                    adapter.finish_via(self._make_adapter(partial(self._connect, **self._finish_via)))
+                    adapter.finish_via(self._make_adapter(self._finish_via))
                 adapter.open(self.cluster)
                 previous = self._adapter
                 self._adapter = adapter
@@ -253,7 +253,9 @@ class Django(AliasResource):
                     previous.close()
             return self._adapter
 
-    def _make_adapter(self, connect: Callable[[], Any]) -> Adapter:
+    def _make_adapter(self, changes: Mapping[str, Any]) -> Adapter:
+        """Create an adapter whose own connections have `changes` to their parameters."""
+        connect = Connector(self.alias, self.driver, changes).connect
         options: dict[str, Any] = {"is_durable": self._is_durable}
         if self.is_test_database:
             options["idle_max"] = 0  # Django cannot drop a test database that has connections
@@ -266,19 +268,6 @@ class Django(AliasResource):
             "3, or MySQL or MariaDB with mysqlclient or PyMySQL. To use it outside of transactions, list only the "
             "other aliases in the setting COORDLIB_DATABASES"
         )
-
-    def _connect(self, **changes: Any) -> Any:
-        """
-        Open a database connection outside Django's pool, with `changes` to its parameters.
-
-        The pool cannot be used, because it may be exhausted by requests that are waiting for a branch to finish.
-        """
-        connection = patching.connect_driver(self.alias, partial(connect_within, None, self.driver), changes)
-        # Use the same role as Django's own connections, because only the owner of a prepared transaction may finish it.
-        if role := self._settings["OPTIONS"].get("assume_role"):
-            with connection.cursor() as cursor:
-                cursor.execute("SELECT set_config('role', %s, false)", [role])
-        return connection
 
     def prepared(self) -> list[PreparedBranch]:
         return self.adapter.prepared() if self._has_supported_driver else []

@@ -1,0 +1,64 @@
+"""
+Opening the connections on which a `Django` resource lists and finishes prepared branches.
+
+They must not come from a pool of the application, which may be exhausted by requests that are waiting for such a
+branch. A third-party backend can hide a pool in `get_new_connection()`, so they are normally opened with the driver.
+But other backends supply a rotated password or a token there. That method is therefore used if the server rejects the
+driver's login.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any, Final
+
+from coordlib.databases.orm import connect_within
+
+# isort: split
+from django import db
+
+__all__ = ["Connector"]
+
+_REJECTED_LOGIN: Final = re.compile(
+    r'\bpassw|authentication failed|pg_hba\.conf|role ".*" (does not exist|is not permitted)|no such user'
+    r"|^\((1044|1045|1698|1862|3118),",
+    re.IGNORECASE,
+)
+"""The messages of PostgreSQL and PgBouncer for a rejected login, which has no SQLSTATE, and the codes of MySQL."""
+
+
+class Connector:
+    """Opens connections to the database `alias`, with `changes` to its parameters."""
+
+    def __init__(self, alias: str, driver: str, changes: Mapping[str, Any]) -> None:
+        self._alias = alias
+        self._driver = driver
+        self._changes = changes
+        self._needs_backend = False
+
+    def connect(self) -> Any:
+        """Return a new connection of the driver, or raise the driver's error."""
+        wrapper = db.connections.create_connection(self._alias)
+        options = wrapper.settings_dict["OPTIONS"]
+        # The settings are shared with Django's own connections, so turn its pool off in a copy.
+        without_pool = {name: value for name, value in options.items() if name != "pool"}
+        wrapper.settings_dict = wrapper.settings_dict | {"OPTIONS": without_pool}
+        connection = self._log_in(wrapper)
+        # Use the same role as Django's own connections, because only the owner of a prepared transaction may finish it.
+        if role := options.get("assume_role"):
+            with connection.cursor() as cursor:
+                cursor.execute("SELECT set_config('role', %s, false)", [role])
+        return connection
+
+    def _log_in(self, wrapper: Any) -> Any:
+        parameters = {**wrapper.get_connection_params(), **self._changes}
+        if not self._needs_backend:
+            try:
+                return connect_within(None, self._driver, wrapper.Database.connect, **parameters)
+            except wrapper.Database.Error as error:
+                if not _REJECTED_LOGIN.search(str(error)):
+                    raise
+        connection = connect_within(None, self._driver, lambda **given: wrapper.get_new_connection(given), **parameters)
+        self._needs_backend = True
+        return connection
