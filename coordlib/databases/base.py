@@ -30,6 +30,7 @@ from coordlib.txn.branches import (
     StagedBranch,
     Vote,
 )
+from coordlib.txn.frameworks import DatabaseName
 from coordlib.txn.gtid import BranchName, text_of
 
 __all__ = [
@@ -157,9 +158,11 @@ class BranchBase(Branch[C], Generic[R, C]):
 
     Attributes:
         connection: The connection for the application's statements.
+        database: The database that a server has reported when the branch began.
     """
 
     resource: R
+    database: DatabaseName
 
     OPTIONS: ClassVar[tuple[str, ...]] = ()
     """
@@ -236,7 +239,14 @@ class BranchBase(Branch[C], Generic[R, C]):
 
 
 class AdapterBranch(BranchBase[R, C], StagedBranch[C]):
-    """A blocking branch of a `PooledResource`, with the methods that an ORM needs to run it on its own connection."""
+    """
+    A blocking branch of a `PooledResource`, with the methods that an ORM needs to run it on its own connection.
+
+    Attributes:
+        had_written: False if the server reported no write at the latest provisional commit. Only PostgreSQL reports it.
+    """
+
+    had_written = True
 
     @property
     @abstractmethod

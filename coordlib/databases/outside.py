@@ -6,7 +6,8 @@ in a task that outlives its transaction. An abort would not undo such a statemen
 To *refuse* a statement is to raise `UsageError` instead of running it, and to prevent the transaction from committing.
 
 Invariant: such a statement neither writes nor takes a lock that would end before the real commit. It may read, unless
-it would miss what the transaction has written through the same engine or alias.
+it would miss what the transaction has written through the same engine or alias, or would look on a replica for what the
+application believes it has committed.
 
 The Django and SQLAlchemy adapters describe each statement by its `Impact`, a set of flags for what its text shows.
 `WRITES` is a certain write, `MAY_WRITE` is for example a call of a stored function, and `UNOBSERVED` is direct use of
@@ -25,12 +26,13 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
+from weakref import WeakKeyDictionary
 
-from coordlib.databases.base import sqlstate_of
+from coordlib.databases.base import sqlstate_of, unwrap
 from coordlib.errors import RefusalReason, UsageError
-from coordlib.patches.thread_pools import PoolJob, running_job
+from coordlib.patches.thread_pools import PoolJob, Submitter, running_job
 from coordlib.sql.statements import Dialect, Impact, Statement
-from coordlib.txn.frameworks import CurrentTransaction
+from coordlib.txn.frameworks import CurrentTransaction, DatabaseName
 from coordlib.txn.view_batches import running_batch
 
 __all__ = ["OutsideConnection", "beside_batch", "note_statement", "refusal"]
@@ -39,6 +41,28 @@ log = logging.getLogger("coordlib")
 
 _FORBIDDEN: Final = Impact.WRITES | Impact.UNOBSERVED | Impact.LOCKS
 """What is always refused: writes, unchecked use of the driver's connection, and locks that end with a transaction."""
+
+_READS_NO_ROWS: Final = Impact.RELEASES_ADVISORY | Impact.SAVEPOINT | Impact.SETS_TRANSACTION | Impact.ENDS_TRANSACTION
+"""The statements that a replica may always run. A query ahead of some of them would make them fail."""
+
+_SELECT_IF_REPLICA: Final = {
+    Dialect.POSTGRESQL: (
+        "SELECT current_database()::text "
+        "WHERE pg_is_in_recovery() OR current_setting('default_transaction_read_only') = 'on'"
+    ),
+    Dialect.MARIADB: "SELECT DATABASE() FROM DUAL WHERE @@read_only OR @@innodb_read_only",
+}
+"""Queries that select the name of the connection's database, but only on a standby or a read-only server."""
+
+_replicas: Final[WeakKeyDictionary[object, DatabaseName | None]] = WeakKeyDictionary()
+"""The answers to those queries, by the driver's connection."""
+
+_STALE_REPLICA: Final = (
+    "this replica cannot see the rows that have just been committed, because a commit is only provisional until the "
+    "distributed transaction ends. Read from the primary: begin your router's db_for_read() or get_bind() with "
+    "`if cluster.in_transaction(): return primary`. If old rows are acceptable, read them in "
+    "`with coordlib.independent():`"
+)
 
 # SQLSTATE codes
 _IN_FAILED_TRANSACTION: Final = "25P02"
@@ -106,6 +130,8 @@ class OutsideConnection(NamedTuple):
         # Releasing an advisory lock (one of the database's named locks) reads no rows, so it cannot miss a write.
         if misses_writes and Impact.RELEASES_ADVISORY not in impact:
             raise refuse()
+        if self._is_stale_replica(transaction, impact):
+            raise transaction.refuse("missed-write", _STALE_REPLICA)
         if impact & Impact.ADVISORY_LOCK:  # it acquires or releases one
             # The transaction tracks these locks, because releasing one before the commit may be unsafe.
             transaction.before_lock_statement(statement, self.dbapi_connection)
@@ -116,6 +142,27 @@ class OutsideConnection(NamedTuple):
         if self.dialect is not Dialect.POSTGRESQL or Impact.ENDS_TRANSACTION in impact:
             raise refuse()
         return _read_only(self.dbapi_connection, refuse)
+
+    def _is_stale_replica(self, transaction: CurrentTransaction | Submitter, impact: Impact) -> bool:
+        """Return True if a statement would read from a replica that lacks a provisionally committed write."""
+        if not (transaction.is_open and transaction.written_databases) or impact & _READS_NO_ROWS:
+            return False
+        database = self._replicated_database()
+        return database is not None and transaction.has_committed_writes(database)
+
+    def _replicated_database(self) -> DatabaseName | None:
+        """Return the connection's database if it is a replica, and otherwise None. Each connection is asked once."""
+        query = _SELECT_IF_REPLICA.get(self.dialect)
+        if query is None:
+            return None
+        # SQLAlchemy's wrappers for asynchronous drivers do not support weak references.
+        driver = unwrap(getattr(self.dbapi_connection, "driver_connection", self.dbapi_connection))
+        if driver not in _replicas:
+            with closing(self.dbapi_connection.cursor()) as cursor:
+                cursor.execute(query)
+                row = cursor.fetchone()
+            _replicas[driver] = None if row is None else DatabaseName(self.dialect, row[0])
+        return _replicas[driver]
 
     def commit(self, transaction: CurrentTransaction | None) -> None:
         """
@@ -155,7 +202,7 @@ class OutsideConnection(NamedTuple):
         # MAY_WRITE counts as a write here. If we asked the server, as `running` does, the transaction could commit on
         # its own thread before the answer arrived.
         writes_or_locks = impact & (_FORBIDDEN | Impact.MAY_WRITE | Impact.ACQUIRES_ADVISORY)
-        if misses_writes or writes_or_locks:
+        if misses_writes or writes_or_locks or self._is_stale_replica(job.submitter, impact):
             job.check("a statement")
 
     def _refuse(self, transaction: CurrentTransaction) -> Exception:

@@ -4,18 +4,21 @@ The connections that coordlib opens itself for a resource.
 `IdleConnections` keeps connections for reuse. `PooledResource` builds on it for a database server: it opens the
 connections, limits their number, and replaces those that are broken.
 
-A prepared branch keeps its rows locked until it is finished.
+A prepared branch keeps its rows locked until it is finished, so these connections follow one rule: they must lead to
+the writable primary when they are used, and not only when they were opened. One that is lost, has been idle for too
+long, or turns out to lead to a read-only server is replaced.
 """
 
 from __future__ import annotations
 
+import math
 import os
 import threading
 import time
 from abc import abstractmethod
 from asyncio import AbstractEventLoop
 from collections.abc import Callable, Mapping
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 
 from coordlib.databases.base import AdapterBranch, ResourceBase
 from coordlib.databases.connection_limit import ConnectionLimit, Release
@@ -24,7 +27,16 @@ from coordlib.errors import ConfigError, UsageError
 from coordlib.system import fork
 from coordlib.txn.branches import ConnectedTooLate, ResourceBusy
 
-__all__ = ["ANSWER_S", "CONNECTIONS_MAX", "CONNECT_S", "IdleConnections", "PooledResource", "default_connect_s"]
+__all__ = [
+    "ANSWER_S",
+    "CONNECTIONS_MAX",
+    "CONNECT_S",
+    "IDLE_S_MAX",
+    "IdleConnections",
+    "PooledResource",
+    "ReadOnlyServer",
+    "default_connect_s",
+]
 
 CONNECTIONS_MAX: Final = 16
 """The default limit on the connections that a resource lends to transactions at the same time."""
@@ -45,12 +57,22 @@ _CONNECT_EACH_HOST_S: Final = 2
 ANSWER_S: Final = 5.0
 """The timeout for work outside a transaction, such as listing or finishing prepared branches."""
 
+IDLE_S_MAX: Final = 60.0
+"""How long a connection to a server may be idle. After a few minutes, a NAT may drop it without telling either end."""
+
 T = TypeVar("T")
 C = TypeVar("C")
 B = TypeVar("B", bound="AdapterBranch[Any, Any]", covariant=True)
 
-_IdleList = list[tuple[AbstractEventLoop | None, C]]
-"""Idle connections, oldest first. Each comes with its event loop, or with None if it is a blocking connection."""
+
+class ReadOnlyServer(ConfigError):
+    """A connection leads to a standby or a read-only server, which must neither list nor finish prepared branches."""
+
+
+class _Idle(NamedTuple, Generic[C]):
+    connection: C
+    loop: AbstractEventLoop | None  # None for a blocking connection
+    expires: float  # on the monotonic clock
 
 
 def default_connect_s(parameters: Mapping[str, Any]) -> int:
@@ -64,30 +86,32 @@ class IdleConnections(Generic[C]):
     A thread-safe, last-in-first-out pool that keeps up to `idle_max` idle connections, closing the oldest first.
 
     The pool is empty in a forked child, because a connection belongs to the process that opened it. An asynchronous
-    connection is reserved for its own event loop until that loop is closed.
+    connection is reserved for its own event loop until that loop is closed. A connection that has been idle for
+    `idle_s_max` seconds is closed instead of being used again.
     """
 
-    def __init__(self, idle_max: int, close: Callable[[C], object]) -> None:
+    def __init__(self, idle_max: int, close: Callable[[C], object], idle_s_max: float = math.inf) -> None:
         self._idle_max = idle_max
+        self._idle_s_max = idle_s_max
         self._close: Final = close
-        self._pool: fork.PerProcess[tuple[threading.RLock, _IdleList[C]]]
+        self._pool: fork.PerProcess[tuple[threading.RLock, list[_Idle[C]]]]  # the oldest connection comes first
         self._pool = fork.PerProcess(lambda: (threading.RLock(), []))
 
     def take(self, loop: AbstractEventLoop | None = None) -> C | None:
         """Remove and return the newest connection that `loop` may use, if any. Blocking callers pass no loop."""
+        self._close_expired()
         lock, idle = self._pool.get()
         with lock:
             for entry in reversed(idle):
-                its_loop, connection = entry
-                if its_loop is loop or (its_loop is not None and its_loop.is_closed()):
+                if entry.loop is loop or (entry.loop is not None and entry.loop.is_closed()):
                     idle.remove(entry)
-                    return connection
+                    return entry.connection
         return None
 
     def give(self, connection: C, loop: AbstractEventLoop | None = None) -> None:
         lock, idle = self._pool.get()
         with lock:
-            idle.append((loop, connection))
+            idle.append(_Idle(connection, loop, time.monotonic() + self._idle_s_max))
         if len(idle) > self._idle_max:
             self._close_oldest(self._idle_max)
 
@@ -99,8 +123,18 @@ class IdleConnections(Generic[C]):
         with lock:
             surplus = idle[:-kept_count] if kept_count else idle[:]
             del idle[: len(surplus)]
-        for _, oldest in surplus:
-            self._close(oldest)
+        for entry in surplus:
+            self._close(entry.connection)
+
+    def _close_expired(self) -> None:
+        lock, idle = self._pool.get()
+        now = time.monotonic()
+        expired = []
+        with lock:
+            while idle and idle[0].expires <= now:
+                expired.append(idle.pop(0))
+        for entry in expired:
+            self._close(entry.connection)
 
 
 class PooledResource(ResourceBase[C], Generic[C, B]):
@@ -135,7 +169,7 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         self._finishing_limit = fork.PerProcess(lambda: ConnectionLimit(_FINISHING_MAX, finishing_limit_message))
         self._connections_max = connections_max
         self._lost_error_class = lost
-        self._idle: IdleConnections[C] = IdleConnections(idle_max, self._close)
+        self._idle: IdleConnections[C] = IdleConnections(idle_max, self._close, IDLE_S_MAX)
 
     @abstractmethod
     def _connect(self) -> C: ...
@@ -224,14 +258,15 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         """
         Call `use` with an idle connection, or with a new connection if none is idle.
 
-        If the idle connection turns out to be broken and there is time left, retry once with a new connection.
+        If the idle connection turns out to be broken or to lead to a replica, retry once with a new connection,
+        provided that there is time left.
         """
         if (idle := self._idle.take()) is not None:
             try:
                 return self._hand_over(idle, use)
-            except self._lost_error_class:
-                # The other idle connections are older, so they are probably broken too. Trying each one in turn could
-                # take a long time.
+            except (self._lost_error_class, ReadOnlyServer):
+                # The other idle connections are older, so they probably have the same problem. Trying each one in turn
+                # could take a long time.
                 self._idle.clear()
                 if remaining_s() <= 0:
                     raise

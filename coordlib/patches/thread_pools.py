@@ -66,6 +66,9 @@ class Submitter(Protocol):
     def written_databases(self) -> dict[object, object]:
         """The engines and aliases through which an ORM may have written, each with its address if that is known."""
 
+    def has_committed_writes(self, database: Any) -> bool:
+        """Return True if the application has provisionally committed a write to the database with this name."""
+
     def refuse(self, reason: RefusalReason, why: str) -> Exception:
         """Log that an operation is refused, prevent the commit if it is not too late, and return the error to raise."""
 

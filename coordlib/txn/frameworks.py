@@ -18,19 +18,20 @@ from __future__ import annotations
 
 import itertools
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from coordlib.errors import RefusalReason
 from coordlib.frameworks import HookContext
 from coordlib.operations.request import Do
-from coordlib.sql.statements import Statement
+from coordlib.sql.statements import Dialect, Statement
 from coordlib.txn.branches import Branch, Recoverable, Resource
 
 __all__ = [
     "UNCOMMITTED",
     "CurrentTransaction",
+    "DatabaseName",
     "FrameworkBranch",
     "FrameworkResource",
     "HookState",
@@ -53,6 +54,13 @@ UNCOMMITTED: Final = (
 
 InThread = Callable[[Callable[[], object]], Awaitable[object]]
 """A function like `asyncio.to_thread`."""
+
+
+class DatabaseName(NamedTuple):
+    """The name of a database as its server reports it, which is the same on the primary and on its replicas."""
+
+    dialect: Dialect
+    name: str
 
 
 class HookState(Protocol):
@@ -158,6 +166,13 @@ class CurrentTransaction(Protocol):
 
         A key stands for a SQLAlchemy engine or a Django alias. Its value is the database's address, if that is known.
         """
+
+    def has_committed_writes(self, database: DatabaseName) -> bool:
+        """Return True if the application has provisionally committed a write to `database`."""
+
+    @property
+    def inner_blocks(self) -> Collection[object]:
+        """A live view of the `cluster.transaction()` blocks that have joined the transaction and are still running."""
 
     @property
     def is_current_request(self) -> bool:
@@ -295,6 +310,10 @@ class FrameworkBranch(Branch[Any]):
     @property
     def has_only_read(self) -> bool:
         """True if the text of the branch's statements shows that they have changed nothing. Row locks do not count."""
+        return False
+
+    def has_committed_writes(self, database: DatabaseName) -> bool:
+        """Return True if the branch is in `database`, and has a write that the application believes to be committed."""
         return False
 
     def flush_step(self) -> Do | None:

@@ -28,7 +28,7 @@ class PgBouncer(DatabaseServer):
     def dsn(self, pool: str = "postgres", user: str = "coordlib") -> str:
         return f"host={self.directory} dbname={pool} user={user}"
 
-    def redirect(self, pool: str, server: PostgreSQLServer, database: str = "postgres") -> None:
+    def redirect(self, pool: str, server: DatabaseServer, database: str = "postgres") -> None:
         """Send a pool to another database, while its clients stay connected."""
         self._pools[pool] = f"host={server.directory} dbname={database}"
         self._create()

@@ -9,7 +9,7 @@ A scope's `work` lists the transaction's participants and records the outcome.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
@@ -23,7 +23,7 @@ from coordlib.operations.aio import running_loop
 from coordlib.sql.statements import Statement
 from coordlib.txn.advisory import RELEASED_EARLY
 from coordlib.txn.branches import Branch, Resource
-from coordlib.txn.frameworks import InThread, Origin, OrmSessions
+from coordlib.txn.frameworks import DatabaseName, InThread, Origin, OrmSessions
 
 __all__ = ["AutoEnlister", "AutoEnlisterFinder"]
 
@@ -85,6 +85,13 @@ class AutoEnlister:
     @property
     def written_databases(self) -> dict[object, object]:
         return self.scope.work.written_databases
+
+    def has_committed_writes(self, database: DatabaseName) -> bool:
+        return self.scope.has_committed_writes(database)
+
+    @property
+    def inner_blocks(self) -> Collection[object]:
+        return self.scope.inner_blocks
 
     @property
     def is_current_request(self) -> bool:

@@ -14,15 +14,17 @@ from functools import partial
 from typing import Final
 
 from coordlib.databases.django.internals import Connection
+from coordlib.databases.django.provisional import ProvisionalCommits
 from coordlib.databases.django.registered import AliasResource, watching_driver
 from coordlib.databases.django.tenants import SettingsRecorder
 from coordlib.databases.orm import Ending, OrmBranch, connect_within
+from coordlib.databases.postgresql.local_settings import UNSAFE_TRIGGERS
 from coordlib.errors import TransactionAborted, UsageError
 from coordlib.operations.request import Do
 from coordlib.sql.statements import PLAIN_READ, Impact, Statement
 from coordlib.txn.aborts import text_of_error
 from coordlib.txn.branches import BranchFailed, Vote
-from coordlib.txn.frameworks import CurrentTransaction, FrameworkBranch, Origin
+from coordlib.txn.frameworks import CurrentTransaction, DatabaseName, FrameworkBranch, Origin
 from coordlib.txn.refusals import as_refusal
 
 # isort: split
@@ -65,7 +67,8 @@ class DjangoBranch(OrmBranch[AliasResource]):
         self._thread = threading.current_thread()
         self._was_autocommit = connection.is_autocommit
         self._impact = Impact.NONE
-        self.settings = SettingsRecorder(connection, is_callee=transaction.is_callee)
+        self._commits = ProvisionalCommits(connection)
+        self.settings = SettingsRecorder(connection, self._commits, is_callee=transaction.is_callee)
         connection.enter_branch_block(self._ensure_begun_in_database, self._capture_origin)
         connection.owner = self
         try:
@@ -93,10 +96,14 @@ class DjangoBranch(OrmBranch[AliasResource]):
     def _capture_origin(self) -> Origin:
         return self._transaction.capture_origin()
 
-    def before_statement(self, statement: Statement) -> None:
+    def before_statement(self, statement: Statement, sql: object) -> None:
         """Record the impact of a statement that is about to run in the branch."""
-        if statement is PLAIN_READ:
-            return
+        if statement is not PLAIN_READ:
+            self._note_impact(statement)
+        if self._transaction_at_begin.is_callee:
+            self._commits.before(statement, sql, self._transaction)
+
+    def _note_impact(self, statement: Statement) -> None:
         if statement.impact & Impact.ENDS_TRANSACTION:
             raise self._transaction.refuse(
                 "unsupported",
@@ -109,6 +116,13 @@ class DjangoBranch(OrmBranch[AliasResource]):
             self._transaction.written_databases[self.resource.alias] = None  # the database's address is not known
         if statement.impact & Impact.ANY_ADVISORY:
             self._transaction.before_lock_statement(statement, self.connection)
+
+    def has_committed_writes(self, database: DatabaseName) -> bool:
+        changes = self._commits.changes
+        if self._branch is None or self._branch.database != database or not changes:
+            return False
+        # Only the server knows whether a stored function has written, and only the connection's thread may ask it.
+        return Impact.WRITES in changes or threading.current_thread() is not self._thread or self.has_written()
 
     def check_durable_block(self) -> None:
         """Raise `UsageError` unless the application accepts that its durable blocks commit with the transaction."""
@@ -185,7 +199,7 @@ class DjangoBranch(OrmBranch[AliasResource]):
         return self._impact
 
     def _check(self) -> None:
-        """Raise `BranchFailed` if Django does not allow a commit."""
+        """Raise `BranchFailed` if Django does not allow a commit, or if its deferred triggers would be unsafe."""
         # The branch's own block counts as one, so any other depth means that the application's blocks are unbalanced.
         if self._connection.needs_rollback or self._connection.atomic_depth != 1:
             cause = self._connection.rollback_cause
@@ -193,6 +207,8 @@ class DjangoBranch(OrmBranch[AliasResource]):
             if cause is not None:
                 why = text_of_error(cause)
             raise BranchFailed(f"the branch in {self.resource.name!r} was rolled back: {why}") from cause
+        if self._commits.has_unsafe_triggers():
+            raise BranchFailed(f"the branch in {self.resource.name!r} was rolled back: {UNSAFE_TRIGGERS}")
 
     def _integrity_error(self, cause: BaseException) -> Exception:
         error: Exception = db.IntegrityError(*cause.args)

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from copy import copy
 from functools import partial
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, TypeVar
@@ -183,6 +184,14 @@ class Connection:
     def atomic_depth(self) -> int:
         """The number of open `atomic()` blocks, not counting those of `TestCase`."""
         return sum(not block._from_testcase for block in self.wrapper.atomic_blocks)
+
+    def watch_outermost_block(self) -> Callable[[], bool]:
+        """Return a function that tells whether the outermost `atomic()` block inside the branch's own is still open."""
+        # A decorator enters the same object at each call, so give this entry an identity of its own.
+        blocks = self.wrapper.atomic_blocks
+        watched = copy(blocks[1])
+        blocks[1] = watched
+        return lambda: watched in blocks
 
     @property
     def transaction(self) -> object | None:

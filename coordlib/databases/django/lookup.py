@@ -167,7 +167,9 @@ def _guard(find_any_transaction: FindTransaction, connection: Connection, sql: o
         if connection.is_in_atomic_request and not is_harmless(connection, _describe(connection, sql)):
             connection.request_has_changes = True
         return _guard_outside(find_any_transaction, connection, sql)
-    if isinstance(connection.owner, DjangoBranch | SavepointBranch):
+    if isinstance(connection.owner, DjangoBranch):
+        connection.owner.before_statement(_describe(connection, sql), sql)
+    elif isinstance(connection.owner, SavepointBranch):
         connection.owner.before_statement(_describe(connection, sql))
     return nullcontext()
 
@@ -214,8 +216,9 @@ def _guard_outside(
         problem = f"the database {alias!r} is registered with another cluster object than that of this transaction"
         remedy = "Use only the one that the setting COORDLIB_HANDLE names"
     outsider = OutsideConnection(connection.driver_connection, dialect, alias, problem, remedy)
-    return outsider.running(statement, transaction)
+    with connection.wrapper.wrap_database_errors:  # the check may run a query
+        return outsider.running(statement, transaction)
 
 
 def _describe(connection: Connection, sql: object) -> Statement:
-    return describe(sql, Dialect.named(connection.wrapper.vendor))
+    return describe(sql, Dialect.named(connection.wrapper.vendor), connection.parameters)

@@ -21,6 +21,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from coordlib.databases.django.internals import Connection
+from coordlib.databases.django.provisional import ProvisionalCommits
 from coordlib.databases.postgresql.connection import TransactionStatus
 from coordlib.frameworks import HookContext
 from coordlib.sql.statements import Impact, Statement
@@ -50,8 +51,9 @@ class SettingsRecorder:
     registered with.
     """
 
-    def __init__(self, connection: Connection, *, is_callee: bool) -> None:
+    def __init__(self, connection: Connection, commits: ProvisionalCommits, *, is_callee: bool) -> None:
         self._connection = connection
+        self._commits = commits
         # A callee's hooks run on another connection, so they always need the settings. An initiator's hooks run on this
         # connection, so they only need them once a statement has changed a setting for the rest of the session.
         self._hooks_need_settings = is_callee
@@ -79,7 +81,7 @@ class SettingsRecorder:
         for setting in statement.settings:
             if setting.is_local:
                 continue  # it ends with the transaction, so a hook would not see it anyway
-            # In `set_config(%s, %s, false)`, for example, the text does not reveal the name, so try every parameter.
+            # In `set_config(lower(%s), %s, false)`, for example, the name is not known, so try every parameter.
             names = [setting.name] if setting.name else self._parameters()
             self._names.update(name for name in names if isinstance(name, str) and _CUSTOM_NAME.fullmatch(name))
 
@@ -106,9 +108,9 @@ class SettingsRecorder:
             return  # the query needs a transaction that is open and has not failed
         self._unfilled_snapshot = None
         with connection.internal_use():
-            for name, value in _read_settings(driver, self._names).items():
-                if value is not None:
-                    snapshot[name] = value
+            # A hook runs after its block has committed, and therefore without that block's local settings.
+            settings = _read_settings(driver, self._names) | self._commits.values_after_block(self._names)
+        snapshot.update({name: value for name, value in settings.items() if value is not None})
 
 
 def capture_tenant(connection: Connection, settings: Settings) -> HookContext:

@@ -7,7 +7,7 @@ from coordlib.databases.mariadb.session import LOST
 RECORD_CHANGED: Final = 1020  # from MariaDB with innodb_snapshot_isolation, which is the default since 11.6
 NO_SUCH_SESSION: Final = 1094
 NO_SUCH_TABLE: Final = 1146
-READ_ONLY: Final = 1290
+INVALID_VALUE: Final = 1231  # for a system variable
 NO_SUCH_SAVEPOINT: Final = 1305
 XAER_OUTSIDE: Final = 1400  # an ordinary transaction is open
 XAER_NOTA: Final = 1397  # there is no such XID, or it belongs to another connection

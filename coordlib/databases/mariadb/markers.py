@@ -78,12 +78,8 @@ class MarkerTable:
         """
         if self.has_marker(session, gtid, bqual):
             return True
-        # A missing marker means a rollback, unless this server is a replica or the marker has been pruned.
-        horizon, is_replica = session.row(f"SELECT MAX(bqual), @@read_only FROM {self._qualified_name} WHERE gtid = ''")
-        if is_replica:
-            raise session.connection.OperationalError(
-                error_codes.READ_ONLY, "the server is read-only, so it may be a replica that lacks the branch"
-            )
+        # On the primary, a missing marker means a rollback, unless the marker has been pruned.
+        (horizon,) = session.row(f"SELECT MAX(bqual) FROM {self._qualified_name} WHERE gtid = ''")
         may_have_been_pruned = horizon is not None and gtid < horizon
         return None if may_have_been_pruned else False
 

@@ -12,6 +12,10 @@ behaviour in which MariaDB and MySQL differ.
 The server does not remember how a finished branch ended. So each branch inserts a row, its *marker*, before it
 prepares. If the marker exists afterwards, the branch was committed (see `markers`).
 
+A replica has copies of the primary's prepared branches, and MySQL finishes those on request even if it is read-only. A
+connection can outlive a switchover, so a branch is listed or finished only after `MariaDB._require_primary`. See
+`MariaDB.finish` for a server that is demoted just after that check.
+
 Older versions of MariaDB are refused, because they roll back a prepared branch when its connection closes. Tables
 without transactions (MyISAM, Aria) keep their changes even after a rollback.
 """
@@ -36,12 +40,14 @@ from coordlib.databases.mariadb.markers import MarkerTable, ensure_marker_table
 from coordlib.databases.mariadb.servers import ServerKind, kind_of
 from coordlib.databases.mariadb.session import ServerSession, code_of, message_of
 from coordlib.databases.mariadb.statement_watch import StatementWatch
-from coordlib.databases.pools import ANSWER_S, CONNECTIONS_MAX, PooledResource
+from coordlib.databases.pools import ANSWER_S, CONNECTIONS_MAX, PooledResource, ReadOnlyServer
 from coordlib.databases.watchdog import watching
 from coordlib.errors import ConfigError, UsageError, invariant
+from coordlib.sql.lexer import Dialect
 from coordlib.txn.aborts import text_of_error
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, ResourceBusy, Vote
-from coordlib.txn.gtid import FORMAT_ID, bqual_text, gtrid_of, parse_bqual, parse_gtrid
+from coordlib.txn.frameworks import DatabaseName
+from coordlib.txn.gtid import FORMAT_ID, BranchName, bqual_text, gtrid_of, parse_bqual, parse_gtrid
 from coordlib.txn.refusals import RefusedConfigError
 
 __all__ = ["MariaDB", "MariaDBBranch", "MySQL", "OnePhaseMariaDB", "OrmMariaDB"]
@@ -62,6 +68,9 @@ This avoids the moment in which MariaDB would ignore XA COMMIT. That lasts only 
 
 _CLOSE_TIMES_MAX: Final = 10_000
 """The maximum size of `MariaDB._closed_since`. At this limit it is emptied, so that each branch's wait begins again."""
+
+_FAIL_IF_READ_ONLY: Final = "transaction_isolation = IF(@@read_only, NULL, @@transaction_isolation)"
+"""An assignment that changes nothing on a writable MySQL server, and is invalid on a read-only one."""
 
 
 class _Timeouts(NamedTuple):
@@ -156,17 +165,14 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
 
     def _check_server(self, session: ServerSession) -> None:
         """Raise `ConfigError` unless the server can prepare branches, and create the marker table if it is missing."""
-        version, database, is_replica, connection_id = session.row(
-            "SELECT VERSION(), DATABASE(), @@read_only, CONNECTION_ID()"
-        )
+        version, database, connection_id = session.row("SELECT VERSION(), DATABASE(), CONNECTION_ID()")
         if not (isinstance(version, str) and isinstance(connection_id, int)):
             raise ConfigError(
                 f"the connections to {self.name!r} do not decode text and integers: remove use_unicode=False, "
                 "and base any conv=... on the driver's own conversions"
             )
         self._kind = kind_of(self.name, version)
-        if is_replica:
-            raise ConfigError(f"{self.name!r} is read-only (read_only = ON), as a replica is: connect to the primary")
+        self._require_primary(session)
         self._check_xa(session, connection_id)
         if self.PREPARES:
             problems = list(self._kind.problems(session, self._is_durable))
@@ -176,6 +182,12 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
             table_name = ensure_marker_table(session, self.name, database)
             self._markers = MarkerTable(table_name, self._kind.SHARE)
         self._is_checked = True
+
+    def _require_primary(self, session: ServerSession) -> None:
+        """Raise `ReadOnlyServer` unless the server is writable at this moment."""
+        (is_read_only,) = session.row("SELECT @@read_only")
+        if is_read_only:
+            raise _read_only_error(self.name)
 
     def _check_xa(self, session: ServerSession, connection_id: int) -> None:
         """Run an empty XA transaction, and raise `ConfigError` if the server refuses it."""
@@ -298,6 +310,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
 
     def _prune_and_list(self, cluster: bytes, session: ServerSession) -> list[PreparedBranch]:
         """Return the result of `prepared`. Recovery calls that regularly, so it is the time to delete old markers."""
+        self._require_primary(session)
         if self._has_markers:
             self._markers.prune(session)
         branches = []
@@ -315,15 +328,28 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
 
     def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
         """
-        Commit or roll back a prepared branch.
+        Commit or roll back a prepared branch on the primary.
+
+        The server is checked twice. The first check keeps the statement away from a replica, where it would break
+        replication. But a whole switchover can happen while the statement is on its way. The branch would then still be
+        prepared on the new primary, and if it counted as finished, recovery would take it for a duplicate request and
+        roll it back. So the result only counts if the server is still writable afterwards. In that case its replica
+        receives the statement, because a switchover makes the primary read-only before it waits for the replica.
 
         Raises:
             ResourceBusy: The branch's connection is still open, or has just closed.
+            ConfigError: The server is read-only. Another attempt is safe, and will use a new connection.
             Exception: The driver's error if the database cannot be reached.
         """
-        return self._with_connection(
-            lambda connection: self._finish_from_elsewhere(session_of(connection), branch.gtid, branch.bqual, commit)
-        )
+
+        def finish_on_primary(connection: Connection) -> Finish:
+            session = session_of(connection)
+            self._require_primary(session)
+            finish = self._finish_from_elsewhere(session, branch.gtid, branch.bqual, commit)
+            self._require_primary(session)
+            return finish
+
+        return self._with_connection(finish_on_primary)
 
     def _finish_from_elsewhere(self, session: ServerSession, gtid: bytes, bqual: bytes, commit: bool) -> Finish:
         """
@@ -369,7 +395,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         """
         Commit or roll back a prepared branch in `session`.
 
-        Unlike `finish`, this does not check that the connection which prepared the branch has closed.
+        Unlike `finish`, this checks neither the server, nor that the connection which prepared the branch has closed.
         """
         verb = "COMMIT" if commit else "ROLLBACK"
         try:
@@ -518,6 +544,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         self._connection_lock = _connection_lock_name(gtid, bqual)
         self._kind = kind
         self._is_detached = False  # only on MySQL: whether `detach` has left the connection to the application
+        self._is_restored = False  # whether the session has its own timeouts again, and has released the lock
         self._session = session_of(connection)
         self._session.check_driver()
         self._watch_socket(self._session.descriptor)
@@ -537,10 +564,13 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         kind = self._kind
         session = self._session
         name = self.resource.name
-        self._isolation, writes_before, can_prepare, *timeouts = session.row(
-            f"SELECT @@{kind.ISOLATION}, {kind.BASELINE}, {kind.CAN_PREPARE}, "
+        self._isolation, database, is_read_only, writes_before, can_prepare, *timeouts = session.row(
+            f"SELECT @@{kind.ISOLATION}, DATABASE(), @@read_only, {kind.BASELINE}, {kind.CAN_PREPARE}, "
             f"@@innodb_lock_wait_timeout, @@lock_wait_timeout, @@{kind.STATEMENT_TIMEOUT}, @@wait_timeout"
         )
+        self.database = DatabaseName(Dialect.MARIADB, database)
+        if is_read_only and self._give_back is not None:  # a connection of the resource has outlived a switchover
+            raise _read_only_error(name)
         if self.resource.PREPARES and not can_prepare:
             raise ConfigError(
                 f"a connection to {name!r} has xa_detach_on_prepare = OFF. Run SET PERSIST xa_detach_on_prepare = ON "
@@ -616,6 +646,9 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         self.phase = Phase.PREPARING
         try:
             self._session.execute(f"XA PREPARE {self._xid}")
+            if self._kind.DETACHES and _is_of_callee(self.bqual):
+                # A demoted server accepts XA PREPARE too, but the new primary would never receive the branch.
+                self._restore_session_on_primary()
         except self._session.Error as exc:
             if code_of(exc) not in error_codes.ROLLED_BACK:
                 raise  # the branch may be prepared even so, if its session was killed just after the statement
@@ -703,11 +736,27 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
             # It is unknown whether XA PREPARE took effect. If it did not, disconnecting rolls the branch back. If it
             # did, the branch is finished on another connection below.
             self._session.disconnect()
-        if not self._is_detached and self.is_connected:
-            finish = self.resource.finish_on(self._session, self.gtid, self.bqual, commit)
+        if self.is_connected and not (self._is_detached or self._is_restored):
+            finish = self._finish_here(commit)
         else:
             finish = self.resource.finish(PreparedBranch(self.gtid, self.bqual, self._xid), commit)
         self._end_and_check_outcome(finish, commit)
+
+    def _finish_here(self, commit: bool) -> Finish:
+        """
+        Finish the branch on the connection that prepared it, unless the server has become read-only.
+
+        MariaDB refuses the statement in that case. On MySQL, a prepared branch no longer needs the session's settings,
+        so the statement that restores them comes first, and makes the check. A callee's branch does not get here on
+        MySQL, and any other needs no second check: if the new primary still has it, recovery completes it.
+        """
+        try:
+            if self._kind.DETACHES:
+                self._restore_session_on_primary()
+            return self.resource.finish_on(self._session, self.gtid, self.bqual, commit)
+        except (self._session.Error, ReadOnlyServer):
+            self._session.disconnect()  # so that the next attempt uses one of the resource's own connections
+            raise
 
     def _rollback_unprepared(self) -> None:
         """Roll back a branch that is not prepared. If that fails, close the connection, which has the same effect."""
@@ -726,24 +775,43 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
             self._session.disconnect()  # the KILL must not hit the connection's next user
         self._end()
 
-    def _set_timeouts_and_lock(self, timeouts: _Timeouts, lock_call: str) -> None:
+    def _set_timeouts_and_lock(self, timeouts: _Timeouts, lock_call: str, *others: str) -> None:
         """
         Set the session's timeouts, and evaluate `lock_call`, the SQL that takes or releases the connection lock.
 
-        Its result is assigned to an unused variable, which lets one statement do both in a single round trip.
+        Its result is assigned to an unused variable, which lets one statement do both in a single round trip. `others`
+        are further assignments for that statement.
         """
-        self._session.execute(
-            f"SET innodb_lock_wait_timeout = {timeouts.row_lock_s}, lock_wait_timeout = {timeouts.table_lock_s}, "
-            f"{self._kind.STATEMENT_TIMEOUT} = {timeouts.statement}, wait_timeout = {timeouts.idle_s}, "
-            f"@coordlib = {lock_call}"
-        )
+        assignments = [
+            f"innodb_lock_wait_timeout = {timeouts.row_lock_s}",
+            f"lock_wait_timeout = {timeouts.table_lock_s}",
+            f"{self._kind.STATEMENT_TIMEOUT} = {timeouts.statement}",
+            f"wait_timeout = {timeouts.idle_s}",
+            f"@coordlib = {lock_call}",
+            *others,
+        ]
+        self._session.execute(f"SET {', '.join(assignments)}")
+
+    def _restore_session(self, *others: str) -> None:
+        self._set_timeouts_and_lock(self._timeouts_before, f"RELEASE_LOCK('{self._connection_lock}')", *others)
+        self._is_restored = True
+
+    def _restore_session_on_primary(self) -> None:
+        """Restore a session on MySQL, or raise `ReadOnlyServer`. One statement does both, to save a round trip."""
+        try:
+            self._restore_session(_FAIL_IF_READ_ONLY)
+        except self._session.Error as error:
+            if code_of(error) == error_codes.INVALID_VALUE:
+                raise _read_only_error(self.resource.name) from None
+            raise
 
     def _release_connection(self) -> None:
         """Restore the session's timeouts, release the connection lock, and give back a pooled connection."""
         if self._is_detached:
             return  # `detach` has already done this
         try:
-            self._set_timeouts_and_lock(self._timeouts_before, f"RELEASE_LOCK('{self._connection_lock}')")
+            if not self._is_restored:
+                self._restore_session()
         except self._session.Error:
             self._session.disconnect()
         finally:
@@ -752,6 +820,15 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
             self._restore_options()
             if self.is_connected:
                 self._give_back(self.connection)
+
+
+def _is_of_callee(bqual: bytes) -> bool:
+    name = BranchName.unpack(bqual)
+    return name is not None and bool(name.execution)  # only a callee numbers its executions
+
+
+def _read_only_error(name: str) -> ReadOnlyServer:
+    return ReadOnlyServer(f"{name!r} is read-only (read_only = ON), as a replica is: connect to the primary")
 
 
 def _connection_lock_name(gtid: bytes, bqual: bytes) -> str:

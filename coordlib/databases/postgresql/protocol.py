@@ -32,7 +32,7 @@ from weakref import WeakKeyDictionary
 
 from coordlib.databases.base import AdapterBranch, BranchBase, LoopBranch, Phase, error_of, sqlstate_of
 from coordlib.databases.flows import Flow, Rows, arun, stages_of
-from coordlib.databases.pools import ANSWER_S, CONNECTIONS_MAX, PooledResource
+from coordlib.databases.pools import ANSWER_S, CONNECTIONS_MAX, PooledResource, ReadOnlyServer
 from coordlib.databases.postgresql.connection import DriverConnection, TransactionStatus
 from coordlib.databases.postgresql.evidence import Evidence, classify_vanished_gen
 from coordlib.databases.postgresql.identity import (
@@ -55,6 +55,7 @@ from coordlib.system import is_readable
 from coordlib.txn.aborts import text_of_error
 from coordlib.txn.advisory import HELD_AT_VOTE, RELEASED_EARLY
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, ResourceBusy, Vote
+from coordlib.txn.frameworks import DatabaseName
 from coordlib.txn.gtid import FORMAT_ID, parse_postgresql_gid, postgresql_gid, text_of, with_evidence
 from coordlib.txn.refusals import RefusedConfigError
 
@@ -74,6 +75,7 @@ If an older branch vanishes in a failover, its commit cannot be proved, so it is
 
 # SQLSTATE codes
 _ACTIVE_SQL_TRANSACTION: Final = "25001"
+_READ_ONLY_TRANSACTION: Final = "25006"
 _INVALID_SAVEPOINT: Final = "3B001"
 _INSUFFICIENT_PRIVILEGE: Final = "42501"
 _UNDEFINED_OBJECT: Final = "42704"
@@ -94,7 +96,8 @@ Such an error has no SQLSTATE and no exception class of its own.
 
 _SELECT_SERVER_SETTINGS: Final = (
     "SELECT current_setting('server_version_num'), current_setting('fsync'), pg_is_in_recovery()::text, "
-    "pg_backend_pid()::text, (extract(epoch FROM current_setting('statement_timeout')::interval) * 1000)::int::text"
+    "current_database()::text, pg_backend_pid()::text, "
+    "(extract(epoch FROM current_setting('statement_timeout')::interval) * 1000)::int::text"
 )
 # Three columns: a statement that switches to the role that owns the prepared transaction with the gid %s, a statement
 # that switches back, and the id of the server's process.
@@ -118,6 +121,7 @@ class _ServerSettings(NamedTuple):
     """The properties of a PostgreSQL server, which are read once per connection."""
 
     version: int
+    database: str
     statement_timeout_ms: int  # 0 if there is none
     system: int  # a hash of the server's system identifier, or `UNKNOWN`
     reveals_timeline: bool  # whether it allows the functions in `WAL_COLUMNS`
@@ -249,10 +253,11 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
         if (known := self._settings_by_connection.get(connection.driver)) is not None:
             return known
         identified = yield from select_with_identity_gen(connection, _SELECT_SERVER_SETTINGS)
-        version, fsync, is_standby, backend_pid, statement_timeout_ms = identified.row
+        version, fsync, is_standby, database, backend_pid, statement_timeout_ms = identified.row
         if int(version) < _VERSION_MIN:
             raise ConfigError(f"{self.name!r} is PostgreSQL {int(version) // 10000}: 13 or later is needed")
-        self._refuse_standby(is_standby)
+        if is_standby == "true":
+            raise self._standby_error()
         # This check protects prepared branches. A resource without a cluster, as in a projection, never has any.
         if self._cluster is not None and fsync != "on" and self._is_durable:
             raise ConfigError(
@@ -267,6 +272,7 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
             self._warn_of_pooler()
         server = _ServerSettings(
             version=int(version),
+            database=database,
             statement_timeout_ms=int(statement_timeout_ms),
             system=identified.system,
             reveals_timeline=identified.timeline != UNKNOWN,
@@ -275,9 +281,8 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
         self._settings_by_connection[connection.driver] = server
         return server
 
-    def _refuse_standby(self, is_standby: str) -> None:
-        if is_standby == "true":
-            raise ConfigError(f"{self.name!r} is a standby: connect to the primary (target_session_attrs=read-write)")
+    def _standby_error(self) -> ReadOnlyServer:
+        return ReadOnlyServer(f"{self.name!r} is a standby: connect to the primary (target_session_attrs=read-write)")
 
     def _warn_of_pooler(self) -> None:
         if self._pooler_warning.acquire(blocking=False):
@@ -306,7 +311,8 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
         rows = yield from connection.execute(_LIST_PREPARED)
         branches = []
         for is_standby, gid, xid, owner, since in rows:
-            self._refuse_standby(is_standby)
+            if is_standby == "true":
+                raise self._standby_error()
             ids = parse_postgresql_gid(cluster, gid)
             if ids is None:
                 continue
@@ -336,6 +342,9 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
         except connection.error_class as exc:
             if sqlstate_of(exc) == _NOT_IN_PREREQUISITE_STATE:
                 raise ResourceBusy(f"{gid}: {text_of_error(exc)}") from exc
+            if sqlstate_of(exc) == _READ_ONLY_TRANSACTION:  # a pooler has moved the connection to a standby
+                connection.close()
+                raise self._standby_error() from exc
             if sqlstate_of(exc) != _UNDEFINED_OBJECT:
                 raise
             # The transaction is no longer prepared, so find out how it ended.
@@ -559,6 +568,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             if second_route is not None and not second_route.is_verified:
                 location = yield from locate_gen(connection)
                 yield self._call_blocking(partial(second_route.verify, location))
+            self.database = DatabaseName(Dialect.POSTGRESQL, server.database)
             self._system_hash = server.system
             if server.reveals_timeline:
                 self._wal_columns = WAL_COLUMNS
@@ -865,6 +875,7 @@ class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBase, Any]):
             raise
         *selected, setting, xid, timeline, lsn = row
         self._written_lsn = parse_lsn(lsn)
+        self.had_written = bool(xid)
         is_same_transaction = setting == self._setting_value
         # With early evidence, the vote skips its check, and may send PREPARE on a connection that is already lost.
         # Without the system identifier, `classify_vanished_gen` could not prove that the branch was then rolled back.

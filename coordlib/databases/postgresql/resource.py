@@ -19,7 +19,7 @@ from typing import Any
 from coordlib.credentials import hides_credentials
 from coordlib.databases.base import check_configure, missing_driver
 from coordlib.databases.flows import arun
-from coordlib.databases.pools import CONNECT_S, CONNECTIONS_MAX, IdleConnections, default_connect_s
+from coordlib.databases.pools import CONNECT_S, CONNECTIONS_MAX, IDLE_S_MAX, IdleConnections, default_connect_s
 from coordlib.databases.postgresql.connection import DriverConnection, TransactionStatus
 from coordlib.databases.postgresql.protocol import AsyncPostgreSQLBranch, PostgreSQLBase, PostgreSQLBranch
 from coordlib.databases.postgresql.second_route import check_finish_via
@@ -105,7 +105,7 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
         self._parameters = parameters
         self._custom_connect = connect
         self._configure = configure
-        self._async_idle: IdleConnections[DriverConnection] = IdleConnections(idle_max, self._close)
+        self._async_idle: IdleConnections[DriverConnection] = IdleConnections(idle_max, self._close, IDLE_S_MAX)
 
     def close(self) -> None:
         super().close()

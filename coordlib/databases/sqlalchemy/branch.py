@@ -31,7 +31,7 @@ from coordlib.operations.request import Do
 from coordlib.sql.statements import Impact, Statement
 from coordlib.txn.aborts import text_of_error
 from coordlib.txn.branches import Branch, BranchFailed, Vote
-from coordlib.txn.frameworks import CurrentTransaction
+from coordlib.txn.frameworks import CurrentTransaction, DatabaseName
 
 # isort: split
 from sqlalchemy.exc import IntegrityError
@@ -78,6 +78,11 @@ class SQLAlchemyBranch(OrmBranch[EngineResource[Any]]):
         """Begin the adapter's branch. The shared connection calls this before `first`, its first statement."""
         self._branch = savepoint.begin(self.gtid, self.bqual, self._remaining_s, first)
         return self._branch
+
+    def has_committed_writes(self, database: DatabaseName) -> bool:
+        if self._branch is None or self._branch.database != database:
+            return False
+        return self.connection.has_committed_changes and self._branch.had_written
 
     # -- the session for `Transaction.enlist`
 

@@ -5,8 +5,7 @@ The branch really commits only after its vote. Until then, the application's com
 rollback returns to that savepoint.
 
 A real COMMIT also checks deferred constraints and ends *local* settings, such as those of SET LOCAL. A provisional
-commit therefore checks the constraints too, and sets each local setting back to its earlier value. *Session* settings,
-such as those of a plain SET, outlast a commit.
+commit therefore checks the constraints too, and sets each local setting back (see `postgresql.local_settings`).
 
 Settings matter because applications often use them to select a tenant. They do so with variables of their own, or with
 the search path and the role, which together are the connection's *identity*.
@@ -23,10 +22,16 @@ from typing import Any, ClassVar, Final
 
 from coordlib.databases.flows import Rows
 from coordlib.databases.postgresql.connection import TransactionStatus
+from coordlib.databases.postgresql.local_settings import (
+    HAS_DEFERRED_TRIGGERS,
+    IDENTITY_SETTINGS,
+    UNSAFE_TRIGGERS,
+    SettingChanges,
+    current_values_sql,
+)
 from coordlib.databases.postgresql.protocol import PostgreSQLBase, PostgreSQLBranch
 from coordlib.databases.sqlalchemy.savepoints import ROLL_BACK_TO_SAVEPOINT, SET_SAVEPOINT
 from coordlib.errors import TransactionRefused, UsageError
-from coordlib.sql.settings import UNKNOWN_SETTING
 from coordlib.sql.statements import Impact, Statement
 
 __all__ = ["PostgreSQLSavepoint"]
@@ -39,7 +44,6 @@ _IDENTITY: Final = "concat_ws('/', current_setting('search_path'), current_user,
 # Drivers return only the rows of a message's last statement, so an earlier result has to be kept on the server.
 _STORE_IDENTITY: Final = f"SELECT set_config('coordlib.identity', {_IDENTITY}, true)"
 _STORED_IDENTITY: Final = "current_setting('coordlib.identity')"
-_IDENTITY_SETTINGS: Final = ("search_path", "role", "session_authorization")
 # Whether anything has been written since the savepoint. The transaction holds a lock on its own id, and a savepoint
 # gets a second id, with a second lock, when it first changes or locks a row.
 _HAS_NEW_WRITES: Final = (
@@ -56,7 +60,6 @@ _EARLIER_WORK: Final = (
 _IS_CUSTOMIZED: Final = (
     "SELECT (setting <> reset_val OR current_user <> session_user)::text FROM pg_settings WHERE name = 'search_path'"
 )
-_HAS_DEFERRED_TRIGGERS: Final = "(EXISTS (SELECT FROM pg_trigger WHERE tginitdeferred AND NOT tgisinternal))::text"
 
 _NEEDS_PLAIN_BEGIN: Final = Impact.UNDOES | Impact.SETS_TRANSACTION | Impact.LOCKS_TABLE
 """The kinds of first statement for which BEGIN is sent without a query. See `PostgreSQLSavepoint.before`."""
@@ -78,10 +81,6 @@ class PostgreSQLSavepoint:
     The `Savepoint` of a PostgreSQL connection.
 
     To save round trips, the savepoint is normally set in the same message as BEGIN, and a commit is a single message.
-
-    A *deferred trigger* is a constraint trigger that runs at the commit. The real commit runs it with the settings of
-    that moment, which may select a different tenant from the one under which the rows were written. `before_vote`
-    refuses that.
     """
 
     EXCLUSIVE: ClassVar[Impact] = Impact.NONE
@@ -101,7 +100,7 @@ class PostgreSQLSavepoint:
         # What a commit needs in order to restore the settings.
         self._prefetched_rows: Rows = []  # the settings as `begin` has read them, until `_record_settings` takes them
         self._expected_identity: str | None = None  # None if it has to be read again
-        self._changed_settings: _SettingChanges | None = None  # None until a statement changes a setting
+        self._changed_settings: SettingChanges | None = None  # None until a statement changes a setting
 
         # Settings that cannot be restored are harmless until a commit should have restored them. From then on,
         # `_has_unknown_settings` is set, and statements are refused. The causes are a stored function that has changed
@@ -159,8 +158,7 @@ class PostgreSQLSavepoint:
 
     def _read_settings_sql(self, statement: Statement) -> str:
         """Return SQL that sets the savepoint if necessary, and reads the settings as they are before `statement`."""
-        values = [f"quote_nullable(current_setting('{setting.name}', true))" for setting in statement.settings]
-        query = f"SELECT {', '.join([_IDENTITY, *values])}"
+        query = f"SELECT {', '.join([_IDENTITY, *current_values_sql(statement)])}"
         return query if self._has_savepoint else f"{SET_SAVEPOINT}; {query}"
 
     def before(self, statement: Statement) -> None:
@@ -195,11 +193,11 @@ class PostgreSQLSavepoint:
             identity, *current_values = self._run(self._read_settings_sql(statement))
         self._has_savepoint = True
         if statement.settings:
-            self._changed_settings = self._changed_settings or _SettingChanges()
+            self._changed_settings = self._changed_settings or SettingChanges()
             if self._was_changed_by_function(identity):
                 self._changed_settings.is_uncertain = True
             self._changed_settings.note(statement, current_values)
-        will_change_identity = any(setting.name in _IDENTITY_SETTINGS for setting in statement.settings)
+        will_change_identity = any(setting.name in IDENTITY_SETTINGS for setting in statement.settings)
         self._expected_identity = None if will_change_identity else identity
 
     def _was_changed_by_function(self, identity: str) -> bool:
@@ -273,10 +271,7 @@ class PostgreSQLSavepoint:
         if self._owes_rollback:
             self._branch.defer(ROLL_BACK_TO_SAVEPOINT)  # this is sent together with the vote
         if self._has_unsafe_triggers:
-            raise UsageError(
-                "the database has deferred constraint triggers, which would run without the search path, role or "
-                "variables that the session had when it committed. Make those triggers immediate"
-            )
+            raise UsageError(UNSAFE_TRIGGERS)
 
     def is_reusable(self, *, is_rolled_back: bool) -> bool:
         """Return True if the connection has the settings the application expects, now that the branch has ended."""
@@ -305,51 +300,6 @@ def _commit_sql(impact: Impact, restorations: str, *, asks_for_triggers: bool) -
         # Columns are evaluated from left to right, so the identity is stored before the restorations change it.
         statements.append(f"{_STORE_IDENTITY}, {restorations}")
     identity_column = _STORED_IDENTITY if restorations else _IDENTITY
-    triggers_column = _HAS_DEFERRED_TRIGGERS if asks_for_triggers else "NULL"
+    triggers_column = HAS_DEFERRED_TRIGGERS if asks_for_triggers else "NULL"
     statements += [_MOVE_SAVEPOINT, f"SELECT {identity_column}, {triggers_column}"]
     return "; ".join(statements)
-
-
-class _SettingChanges:
-    """
-    The PostgreSQL settings that have been changed since the savepoint.
-
-    Attributes:
-        is_uncertain: Whether it is unknown which values a real commit would leave.
-    """
-
-    def __init__(self) -> None:
-        self.is_uncertain = False
-        # For each setting whose latest change is local: the value that a commit has to restore, as an SQL literal.
-        self._earlier_values: dict[str, str] = {}
-        self._local_names: set[str] = set()
-        self._session_names: set[str] = set()
-
-    @property
-    def may_select_tenant(self) -> bool:
-        """Whether the search path, the role or one of the application's own variables has been changed."""
-        # PostgreSQL requires a dot in the name of an application's variable, as in `app.tenant`.
-        return any(name in _IDENTITY_SETTINGS or "." in name for name in self._local_names | self._session_names)
-
-    def note(self, statement: Statement, current_values: list[str]) -> None:
-        """Record the settings that `statement` is about to change, given their current values as SQL literals."""
-        for (name, is_local), value in zip(statement.settings, current_values, strict=True):
-            is_both_local_and_session = (name, not is_local) in statement.settings
-            if name == UNKNOWN_SETTING or is_both_local_and_session:
-                self.is_uncertain = True
-            if is_local:
-                self._local_names.add(name)
-                self._earlier_values.setdefault(name, value)
-            else:
-                self._session_names.add(name)
-                self._earlier_values.pop(name, None)  # the new value outlasts the commit
-
-    def note_partial_rollback(self) -> None:
-        """Record a rollback to one of the application's own savepoints, which may undo any of the changes."""
-        # If a setting was changed both locally and for the session, we cannot tell which of the changes remain.
-        if not self._local_names.isdisjoint(self._session_names):
-            self.is_uncertain = True
-
-    def restorations(self) -> list[str]:
-        """Return the function calls that end the local settings."""
-        return [f"set_config('{name}', {value}, true)" for name, value in reversed(self._earlier_values.items())]

@@ -209,6 +209,10 @@ class SharedConnection:
     def has_unfinished_work(self) -> bool:
         return self._holder is not None and bool(self._holder.impact & UNFINISHED)
 
+    @property
+    def has_committed_changes(self) -> bool:
+        return self._committed is not _Committed.NO_CHANGES
+
     # -- failures
 
     def fail(self, error: BaseException) -> None:

@@ -7,7 +7,7 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
@@ -23,7 +23,7 @@ from coordlib.cli.app import main
 from coordlib.databases.mariadb.markers import MARKER_TABLE
 from coordlib.databases.mariadb.resource import MariaDB
 from coordlib.databases.mariadb.session import ServerSession
-from coordlib.errors import ConfigError, FlavourError
+from coordlib.errors import ConfigError, FlavourError, TransactionAborted
 from coordlib.testing.databases import MariaDBServer
 from coordlib.txn.branches import (
     BranchFailed,
@@ -35,7 +35,8 @@ from coordlib.txn.branches import (
     Vote,
 )
 from coordlib.txn.gtid import BranchName, join_gtid, node_tag
-from tests.support.databases import INSERT, Clock, Maria, branch_arguments, opened, retry_while_busy, sql, stopped
+from tests.support import services
+from tests.support.databases import INSERT, Clock, Maria, opened, retry_while_busy, sql, stopped
 from tests.support.engines import Application, save
 from tests.support.programs import until
 
@@ -583,19 +584,80 @@ def test_without_markers_a_lost_prepare_is_not_a_hazard(maria: Maria) -> None:
     retry_while_busy(branch.rollback)
 
 
-def test_a_missing_marker_proves_nothing_on_a_replica(maria: Maria) -> None:
-    """
-    A committed branch leaves a marker row, but a replica may not have received that row yet.
+@pytest.fixture
+def set_read_only(maria: Maria) -> Iterator[Callable[[bool], object]]:
+    yield lambda is_read_only: sql(maria.observer, f"SET GLOBAL read_only = {int(is_read_only)}")
+    sql(maria.observer, "SET GLOBAL read_only = OFF")
 
-    coordlib refuses to start using a replica, so the test connects to a primary and then makes it read-only.
-    """
-    assert maria.resource.prepared() == []
-    sql(maria.observer, "SET GLOBAL read_only = ON")
-    try:
-        with pytest.raises(maria.driver.OperationalError, match="replica"):
-            maria.resource.finish(PreparedBranch(*branch_arguments(maria.resource)[:2], ""), True)
-    finally:
-        sql(maria.observer, "SET GLOBAL read_only = OFF")
+
+def prepare_and_detach(maria: Maria) -> PreparedBranch:
+    with maria.connect() as connection:
+        branch = maria.enlist(connection)
+        sql(connection, INSERT, "a")
+        branch.prepare()
+        branch._cancel_timer()
+    return PreparedBranch(branch.gtid, branch.bqual, "")
+
+
+def test_a_demoted_server_neither_lists_nor_finishes_branches(maria: Maria, set_read_only: Any) -> None:
+    branch = prepare_and_detach(maria)
+    set_read_only(True)
+    for work in (maria.resource.prepared, lambda: maria.resource.finish(branch, True), maria.begin):
+        with pytest.raises(ConfigError, match="connect to the primary"):
+            work()
+    assert len(maria.prepared()) == 1
+    set_read_only(False)
+    assert retry_while_busy(lambda: maria.resource.finish(branch, True)) is Finish.DONE
+
+
+@only_mysql
+def test_a_commit_does_not_count_if_the_server_was_demoted_while_it_was_on_its_way(
+    maria: Maria, set_read_only: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def demote_and_finish(*arguments: Any) -> Finish:
+        set_read_only(True)
+        return finish_on(*arguments)
+
+    branch = prepare_and_detach(maria)
+    finish_on = maria.resource.finish_on
+    monkeypatch.setattr(maria.resource, "finish_on", demote_and_finish)
+    with pytest.raises(ConfigError, match="read-only"):
+        maria.resource.finish(branch, True)
+    monkeypatch.undo()
+    set_read_only(False)
+    assert maria.resource.finish(branch, True) is Finish.ALREADY
+
+
+@only_mysql
+@pytest.mark.parametrize("end", ["commit", "rollback"])
+def test_the_connection_that_prepared_a_branch_does_not_finish_it_on_a_demoted_server(
+    maria: Maria, set_read_only: Any, end: str
+) -> None:
+    branch = maria.written()
+    branch.prepare()
+    set_read_only(True)
+    with pytest.raises(ConfigError, match="read-only"):
+        getattr(branch, end)()
+    assert len(maria.prepared()) == 1
+    set_read_only(False)
+    getattr(branch, end)()
+    assert maria.rows() == (["a"] if end == "commit" else [])
+
+
+@only_mysql
+def test_a_callee_does_not_vote_yes_for_a_branch_that_a_demoted_server_has_prepared(
+    cluster: Cluster, maria: Maria, set_read_only: Any
+) -> None:
+    def handle(tx: Any) -> None:
+        sql(tx.enlist(resource), INSERT, "a")
+        set_read_only(True)
+
+    resource = maria.register(cluster, maria.make(has_markers=False))
+    with pytest.raises(TransactionAborted, match="read-only"), cluster.transaction(timeout=60):
+        services.call(cluster, handle)
+    set_read_only(False)
+    cluster.close()
+    maria.end_by_hand("ROLLBACK")  # recovery would wait for the transaction's timeout
 
 
 def test_a_branch_that_selects_another_database_leaves_its_marker_where_recovery_looks(maria: Maria) -> None:
@@ -703,13 +765,10 @@ def test_a_server_with_galera_is_refused() -> None:
         opened(MariaDB("stock", **server.options("mysql"), is_durable=False)).prepared()
 
 
-def test_a_replica_is_refused(maria: Maria) -> None:
-    sql(maria.observer, "SET GLOBAL read_only = ON")
-    try:
-        with pytest.raises(ConfigError, match="primary"):
-            maria.open().prepared()
-    finally:
-        sql(maria.observer, "SET GLOBAL read_only = OFF")
+def test_a_replica_is_refused(maria: Maria, set_read_only: Any) -> None:
+    set_read_only(True)
+    with pytest.raises(ConfigError, match="primary"):
+        maria.open().prepared()
 
 
 def test_missing_settings_and_privileges_are_named(maria: Maria) -> None:

@@ -270,6 +270,19 @@ def test_recovery_notices_that_the_pooler_has_moved_its_connection_to_a_standby(
         resource.prepared()
 
 
+def test_a_branch_is_not_finished_on_a_standby_to_which_the_pooler_has_moved(
+    pooler: PgBouncer, postgres: Postgres, open_pooled: OpenResource, others: ReplicatedPostgreSQL
+) -> None:
+    branch = postgres.written("a", open_pooled())
+    branch.prepare()
+    pooler.redirect("postgres", others.standby)
+    with pytest.raises(coordlib.ConfigError, match="is a standby"):
+        branch.commit()
+    pooler.redirect("postgres", postgres.server)
+    branch.commit()
+    assert postgres.rows() == ["a"]
+
+
 def test_a_listener_that_would_bypass_the_option_is_refused(cluster: coordlib.Cluster, postgres: Postgres) -> None:
     engine = create_engine(postgres.url)
     postgres.stack.callback(engine.dispose)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+from types import SimpleNamespace
 
 import psycopg
 import pytest
 
+from coordlib.databases import pools
 from coordlib.databases.base import Phase
 from coordlib.errors import FlavourError, InvariantViolation, UsageError
 from coordlib.txn.branches import (
@@ -17,7 +19,7 @@ from coordlib.txn.branches import (
     Vote,
 )
 from coordlib.txn.gtid import cluster_tag
-from tests.support.databases import INSERT, AnyDatabase, Postgres, branch_arguments, retry_while_busy, sql
+from tests.support.databases import INSERT, AnyDatabase, Clock, Postgres, branch_arguments, retry_while_busy, sql
 
 
 @pytest.mark.parametrize(("end", "rows"), [("commit", ["a"]), ("rollback", [])])
@@ -212,3 +214,20 @@ def test_a_branch_ended_manually_against_the_decision_is_a_heuristic_outcome(
     assert (caught.value.finish, branch.phase) == (heuristic, Phase.ENDED)
     getattr(branch, verb.lower())()
     assert db.resource.finish(found, verb == "COMMIT") is Finish.ALREADY
+
+
+def test_a_connection_that_has_been_idle_for_a_minute_is_replaced(
+    db: AnyDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def session_after(seconds: float) -> int:
+        clock.now += seconds
+        branch = db.begin()
+        session = db.session_of(branch.connection)
+        branch.rollback()
+        return session
+
+    clock = Clock()
+    monkeypatch.setattr(pools, "time", SimpleNamespace(monotonic=clock))
+    first = session_after(0)
+    assert [session_after(59), session_after(59)] == [first, first]
+    assert session_after(60) != first

@@ -1,0 +1,76 @@
+"""
+Ending PostgreSQL's *local* settings, such as those of SET LOCAL, at a provisional commit.
+
+A real COMMIT ends them, whereas *session* settings, such as those of a plain SET, outlast it. A branch commits only
+after its vote, so the ORMs' adapters record each local setting's earlier value, and set it back themselves.
+
+A *deferred trigger* is a constraint trigger that runs at the commit. The real commit runs it with the settings of that
+moment, which may select a different tenant from the one under which the rows were written. The adapters refuse that.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from coordlib.sql.settings import UNKNOWN_SETTING
+from coordlib.sql.statements import Statement
+
+__all__ = ["HAS_DEFERRED_TRIGGERS", "IDENTITY_SETTINGS", "UNSAFE_TRIGGERS", "SettingChanges", "current_values_sql"]
+
+IDENTITY_SETTINGS: Final = ("search_path", "role", "session_authorization")
+
+HAS_DEFERRED_TRIGGERS: Final = "(EXISTS (SELECT FROM pg_trigger WHERE tginitdeferred AND NOT tgisinternal))::text"
+UNSAFE_TRIGGERS: Final = (
+    "the database has deferred constraint triggers, which would run without the search path, role or variables that "
+    "applied when the application committed. Make those triggers immediate"
+)
+
+
+def current_values_sql(statement: Statement) -> list[str]:
+    """Return an expression for each setting that `statement` changes, which selects its value as an SQL literal."""
+    return [f"quote_nullable(current_setting('{setting.name}', true))" for setting in statement.settings]
+
+
+class SettingChanges:
+    """
+    The PostgreSQL settings that have been changed since the latest provisional commit.
+
+    Attributes:
+        is_uncertain: Whether it is unknown which values a real commit would leave.
+        earlier_values: For each setting whose latest change is local, the value to restore, as an SQL literal.
+    """
+
+    def __init__(self) -> None:
+        self.is_uncertain = False
+        self.earlier_values: dict[str, str] = {}
+        self._local_names: set[str] = set()
+        self._session_names: set[str] = set()
+
+    @property
+    def may_select_tenant(self) -> bool:
+        """Whether the search path, the role or one of the application's own variables has been changed."""
+        # PostgreSQL requires a dot in the name of an application's variable, as in `app.tenant`.
+        return any(name in IDENTITY_SETTINGS or "." in name for name in self._local_names | self._session_names)
+
+    def note(self, statement: Statement, current_values: list[str]) -> None:
+        """Record the settings that `statement` is about to change, given their current values as SQL literals."""
+        for (name, is_local), value in zip(statement.settings, current_values, strict=True):
+            is_both_local_and_session = (name, not is_local) in statement.settings
+            if name == UNKNOWN_SETTING or is_both_local_and_session:
+                self.is_uncertain = True
+            if is_local:
+                self._local_names.add(name)
+                self.earlier_values.setdefault(name, value)
+            else:
+                self._session_names.add(name)
+                self.earlier_values.pop(name, None)  # the new value outlasts the commit
+
+    def note_partial_rollback(self) -> None:
+        """Record a rollback to one of the application's own savepoints, which may undo any of the changes."""
+        # If a setting was changed both locally and for the session, we cannot tell which of the changes remain.
+        if not self._local_names.isdisjoint(self._session_names):
+            self.is_uncertain = True
+
+    def restorations(self) -> list[str]:
+        """Return the function calls that end the local settings."""
+        return [f"set_config('{name}', {value}, true)" for name, value in reversed(self.earlier_values.items())]
