@@ -138,9 +138,13 @@ database-crashes: $(DEV) $(VENV)/.extra-mysqlclient ## Kill and freeze PostgreSQ
 	$(MAKE) database-failovers ARGS=
 
 # There are FAILOVERS of each kind. ARGS="--standby synchronous" chooses one kind, and "--server MySQL" another server.
+# The SWITCHOVERS, each followed by a restart of the primary, always run on both servers, and need HAProxy.
 FAILOVERS ?= 20
-database-failovers: $(DEV) ## Promote synchronous and asynchronous PostgreSQL standbys during commits
+SWITCHOVERS ?= 10
+database-failovers: $(DEV) ## Fail over, switch over and restart replicated databases during commits
 	$(PY) -m tests.faults.database_failovers --failovers $(FAILOVERS) $(ARGS)
+	$(PY) -m tests.faults.database_failovers --failovers $(SWITCHOVERS) --planned --server PostgreSQL
+	$(PY) -m tests.faults.database_failovers --failovers $(SWITCHOVERS) --planned --server MySQL
 
 overload: $(DEV) ## Overload a cluster tenfold, and check that another client keeps its lock
 	$(PY) -m tests.faults.overload $(ARGS)

@@ -1,5 +1,5 @@
 """
-Promote a database's standby while orders are being placed. This is part of `make database-crashes`.
+Promote a database's standby while orders are being placed. Run this with `make database-failovers`.
 
 An order is a key in a coordlib map and a row in the database. The caller or a callee writes the row, with one of the
 supported drivers. Several cluster objects register the same database, so that they compete to recover it.
@@ -11,6 +11,9 @@ The test checks the following after each failover:
   recovery never rolls back a committed order's branch that has survived. MySQL is known to fail this check.
 * Every branch is finished or reported, and `coordlib tx resolve` finishes those that are reported as in doubt.
 * No row exists without its order, and every driver can commit again.
+
+With `--planned`, the servers are behind HAProxy, and take turns at a switchover and a restart of the primary. After
+each of these, the applications restart. No order may then be half applied or reported, and replication must still work.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ from typing import Any, Final
 import django
 from django.conf import settings
 from django.db import close_old_connections, connections
-from sqlalchemy import create_engine, text
+from sqlalchemy import NullPool, create_engine, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import coordlib
@@ -73,10 +76,10 @@ def transaction_of(prepared_name: str) -> str:
 class Shop:
     """A caller and its callees, which place orders with every driver."""
 
-    def __init__(self, stack: ExitStack, server: str) -> None:
-        self._stack = stack
+    def __init__(self, stack: ExitStack, server: str, *, is_planned: bool) -> None:
+        # An ORM's pool would keep its connections to a demoted server, which is not coordlib's concern.
+        self._pooling: dict[str, Any] = {"poolclass": NullPool} if is_planned else {}
         self._numbers = itertools.count()
-        self._writers: list[Reserve] = []
         self._commits = Counter[Reserve]()
         self.database: Replicated[Any]
         if server == "MySQL":
@@ -88,16 +91,25 @@ class Shop:
             self.database = ReplicatedPostgreSQL(stack, primary)
             self.database.ask("CREATE SCHEMA shop AUTHORIZATION shop")
         self.database.ask("CREATE TABLE shop.reservation (number int PRIMARY KEY)")
+        if is_planned:
+            self.database.add_standby(is_synchronous=True)
+            self.database.add_proxy()
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         self._members = stack.enter_context(closing(start_members(["a"], directory)))
         os.environ.update(self._members.environment)
-        self._caller = self._members.clusters["a"]
-        self._clusters: list[Any] = [self._caller]
         self._requests = stack.enter_context(ThreadPoolExecutor(16))
-        self.orders = self._caller.map("orders")
-        self._writers += self._register(self._caller)
+        self.orders = self._members.clusters["a"].map("orders")
+        self._applications = stack.enter_context(ExitStack())
+        self.restart_applications()
+
+    def restart_applications(self) -> None:
+        """Replace the caller and its callees, and with them all connections to the database."""
+        self._applications.close()
+        self._clusters: list[Any] = []
+        self._caller = self._applications.enter_context(self._connect(coordlib.connect))
+        self._writers = self._register(self._caller)
         for _ in range(2):
-            callee = stack.enter_context(self._connect(coordlib.connect))
+            callee = self._applications.enter_context(self._connect(coordlib.connect))
             self._writers += [partial(self._call, partial(_serve, callee, each)) for each in self._register(callee)]
         if isinstance(self.database, ReplicatedPostgreSQL):
             self._add_django_callee(self.database)
@@ -113,13 +125,17 @@ class Shop:
         plain: Any
         if isinstance(database, ReplicatedMySQL):
             plain = databases.MySQL("plain", **database.options, is_durable=False)
-            engine = create_engine("mysql+pymysql://", connect_args=database.options, isolation_level="READ COMMITTED")
+            engine = create_engine(
+                "mysql+pymysql://", connect_args=database.options, isolation_level="READ COMMITTED", **self._pooling
+            )
         else:
             assert isinstance(database, ReplicatedPostgreSQL)
             plain = databases.PostgreSQL("plain", database.dsn, is_durable=False)
-            engine = create_engine(database.url("psycopg2"))
+            engine = create_engine(database.url("psycopg2"), **self._pooling)
         cluster.resource(plain)
         orm = cluster.resource(databases.SQLAlchemy("sqlalchemy", engine, is_durable=False))
+        self._applications.callback(plain.close)
+        self._applications.callback(orm.close)
         return [
             lambda tx, number: sql(tx.enlist(plain), INSERT.format(number)),
             lambda tx, number: tx.enlist(orm).execute(text(INSERT.format(number))),
@@ -127,12 +143,14 @@ class Shop:
 
     def _add_django_callee(self, database: ReplicatedPostgreSQL) -> None:
         address = {"NAME": "postgres", "USER": "shop", "HOST": str(database.address)}
-        settings.configure(
-            TIME_ZONE="UTC", DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", **address}}
-        )
-        django.setup()
-        callee = self._stack.enter_context(self._connect(coordlib.connect))
-        callee.resource(databases.Django("django", is_durable=False))
+        if not settings.configured:
+            settings.configure(
+                TIME_ZONE="UTC", DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", **address}}
+            )
+            django.setup()
+        resource = self._applications.enter_context(closing(databases.Django("django", is_durable=False)))
+        callee = self._applications.enter_context(self._connect(coordlib.connect))
+        callee.resource(resource)
 
         def reserve(tx: Any, number: int) -> None:
             sql(connections["default"], INSERT.format(number))
@@ -146,7 +164,10 @@ class Shop:
     def _add_asyncpg_callee(self, database: ReplicatedPostgreSQL) -> None:
         loop = asyncio.new_event_loop()
         threading.Thread(target=loop.run_forever, daemon=True).start()
-        resource = databases.AsyncSQLAlchemy("asyncpg", create_async_engine(database.url("asyncpg")), is_durable=False)
+        engine = create_async_engine(database.url("asyncpg"), **self._pooling)
+        resource = self._applications.enter_context(
+            closing(databases.AsyncSQLAlchemy("asyncpg", engine, is_durable=False))
+        )
         callee = self._connect(coordlib.AsyncCluster.connect)
 
         def run(function: Callable[..., Any], *arguments: object) -> Any:
@@ -163,7 +184,7 @@ class Shop:
             return str(joined.vote)
 
         run(start)
-        self._stack.callback(run, callee.close)
+        self._applications.callback(run, callee.close)
         self._writers.append(partial(self._call, partial(run, serve)))
 
     def _call(self, serve: Callable[[str, int], str], tx: Any, number: int) -> None:
@@ -176,7 +197,7 @@ class Shop:
             with suppress(Exception):  # the map shows whether it has committed
                 with self._caller.transaction() as tx:
                     reserve(tx, number)
-                    self.orders[str(number)] = tx.gtid.hex()
+                    self._caller.map("orders")[str(number)] = tx.gtid.hex()
                 self._commits[reserve] += 1
 
     @contextmanager
@@ -266,10 +287,62 @@ def fail_over(shop: Shop, *, is_synchronous: bool, outage_seconds: float) -> dic
     }
 
 
+def maintain(shop: Shop, *, is_switchover: bool, outage_seconds: float) -> dict[str, int]:
+    """Switch over or restart the primary once, restart the applications, and return what happened to the orders."""
+    database = shop.database
+    lost_before = shop.half_applied()
+    with shop.under_load():
+        if is_switchover:
+            database.switch_over()
+        else:
+            with database.restarting():
+                time.sleep(outage_seconds)
+    shop.restart_applications()
+    until(lambda: is_settled(database), RECOVERY_SECONDS_MAX)
+    counts = {
+        "half-applied orders": len(shop.half_applied() - lost_before),
+        "reports": len(reports()),
+        "rows without an order": len(shop.rows() - shop.orders.snapshot().keys()),
+    }
+    if not any(counts.values()):
+        database.catch_up()  # fails if replication has stopped
+    return counts
+
+
+def run_planned(shop: Shop, options: argparse.Namespace) -> int:
+    """Run switchovers and restarts in turn until the first violation, and return the number of violations."""
+    totals = Counter[str]()
+    done = 0
+    while done < 2 * options.failovers and not totals.total():
+        totals.update(maintain(shop, is_switchover=done % 2 == 0, outage_seconds=options.outage))
+        done += 1
+    print_counts(f"{done} switchovers and restarts of {options.server}:", totals)
+    return totals.total()
+
+
+def run_failovers(shop: Shop, options: argparse.Namespace) -> int:
+    """Run the failovers of each kind, and return the number of violations."""
+    violations = 0
+    for kind in [options.standby] if options.standby else ["synchronous", "asynchronous"]:
+        totals = Counter[str]()
+        for _ in range(options.failovers):
+            totals.update(fail_over(shop, is_synchronous=kind == "synchronous", outage_seconds=options.outage))
+        print_counts(f"{options.failovers} {kind} failovers of {options.server}:", totals)
+        violations += totals["committed branches rolled back"] + totals["rows without an order"]
+        if kind == "synchronous":
+            violations += totals["half-applied orders"] + totals["false alarms"]
+    return violations
+
+
+def print_counts(title: str, counts: Counter[str]) -> None:
+    print(title, *(f"{count:8} {name}" for name, count in counts.items()), sep="\n", flush=True)
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description="Promote a database's standby under transactions.")
     parser.add_argument("--failovers", type=int, default=20, help="the number of failovers of each kind")
     parser.add_argument("--standby", choices=["synchronous", "asynchronous"], help="default: both kinds")
+    parser.add_argument("--planned", action="store_true", help="switch over and restart behind HAProxy instead")
     parser.add_argument("--server", choices=["PostgreSQL", "MySQL"], default="PostgreSQL")
     parser.add_argument("--outage", type=float, default=1, help="the seconds until applications find the new primary")
     parser.add_argument("--django-on-psycopg2", action="store_true", help="run Django on psycopg2 instead of psycopg 3")
@@ -277,18 +350,9 @@ def main() -> int:
     if options.django_on_psycopg2:
         import_module("tests.support.django_on_psycopg2")
     logging.disable()
-    violations = 0
     with ExitStack() as stack:
-        shop = Shop(stack, options.server)
-        for kind in [options.standby] if options.standby else ["synchronous", "asynchronous"]:
-            totals = Counter[str]()
-            for _ in range(options.failovers):
-                totals.update(fail_over(shop, is_synchronous=kind == "synchronous", outage_seconds=options.outage))
-            print(f"{options.failovers} {kind} failovers of {options.server}:")
-            print(*(f"{count:8} {name}" for name, count in totals.items()), sep="\n", flush=True)
-            violations += totals["committed branches rolled back"] + totals["rows without an order"]
-            if kind == "synchronous":
-                violations += totals["half-applied orders"] + totals["false alarms"]
+        shop = Shop(stack, options.server, is_planned=options.planned)
+        violations = run_planned(shop, options) if options.planned else run_failovers(shop, options)
         print(f"{len(shop.orders)} orders: {violations} violations")
     return bool(violations)
 

@@ -1,5 +1,5 @@
 """
-Tests that promote a PostgreSQL standby.
+Tests that promote a standby.
 
 Recovery never rolls back a branch that may have committed, and counts a vanished branch as committed only on proof.
 """
@@ -12,7 +12,7 @@ from contextlib import ExitStack, closing
 from typing import Any
 
 import pytest
-from sqlalchemy import create_engine, text
+from sqlalchemy import NullPool, create_engine, text
 
 from coordlib import Cluster
 from coordlib.api.transactions.coordinator import Coordinator
@@ -22,7 +22,7 @@ from tests.support.command_line import CommandLine, Members
 from tests.support.database_servers import running
 from tests.support.databases import INSERT, branch_arguments, opened, sql
 from tests.support.programs import until
-from tests.support.replication import ReplicatedPostgreSQL
+from tests.support.replication import Replicated, ReplicatedMySQL, ReplicatedPostgreSQL
 
 
 @pytest.fixture
@@ -162,3 +162,53 @@ def test_only_a_duplicate_from_before_the_failover_waits_for_an_operator(
     assert callee.hooks == {"before": "rolled back", "after": "rolled back", "order": "committed"}
     assert replicated.ask("SELECT name FROM item") == ["order"]
     assert replicated.prepared() == []
+
+
+@pytest.fixture(params=["postgresql", "mysql"])
+def proxied(request: pytest.FixtureRequest, cluster: Cluster) -> Iterator[tuple[Replicated[Any], Callee]]:
+    """Yield servers behind HAProxy, and a callee that opens a connection to it for each request."""
+    with ExitStack() as stack:
+        servers: Replicated[Any]
+        if request.param == "mysql":
+            servers = ReplicatedMySQL(stack)
+            options = {"connect_args": servers.options, "isolation_level": "READ COMMITTED"}
+            engine = create_engine("mysql+pymysql://", poolclass=NullPool, **options)
+        else:
+            servers = ReplicatedPostgreSQL(stack, stack.enter_context(running(lambda: PostgreSQLServer(fsync="off"))))
+            engine = create_engine(servers.url("psycopg"), poolclass=NullPool)
+        servers.ask("CREATE TABLE item (name varchar(99) PRIMARY KEY)")
+        servers.add_standby(is_synchronous=True)
+        servers.add_proxy()
+        resource = stack.enter_context(closing(SQLAlchemy("stock", engine, is_durable=False)))
+        stack.callback(cluster.close)
+        yield servers, Callee(cluster, cluster.resource(resource))
+
+
+@pytest.mark.slow
+def test_branches_are_finished_on_the_primary_after_a_switchover_and_a_restart_behind_a_proxy(
+    proxied: tuple[Replicated[Any], Callee],
+) -> None:
+    servers, callee = proxied
+    cluster = callee.cluster
+
+    def is_refused_as_a_replica() -> bool:
+        try:
+            callee.resource.prepared()
+        except Exception as error:  # the proxy may not have noticed yet that the primary is down
+            return "connect to the primary" in str(error)
+        return False
+
+    with cluster.transaction(timeout=120), cluster.export_transaction("POST") as call:
+        call.receive(callee.request(call.header, "switchover"))
+        assert len(callee.resource.prepared()) == 1  # leaves an idle connection to the old primary
+        servers.switch_over()
+    until(lambda: callee.hooks)
+    assert (servers.ask("SELECT name FROM item"), servers.prepared()) == (["switchover"], [])
+
+    with cluster.transaction(timeout=120), cluster.export_transaction("POST") as call:
+        call.receive(callee.request(call.header, "restart"))
+        with servers.restarting():
+            until(is_refused_as_a_replica)
+    until(lambda: len(callee.hooks) == 2)
+    assert servers.ask("SELECT name FROM item ORDER BY name") == ["restart", "switchover"]
+    servers.catch_up()  # fails if replication has stopped
