@@ -14,11 +14,12 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from coordlib.databases.orm import connect_within
+from coordlib.errors import ConfigError
 
 # isort: split
 from django import db
 
-__all__ = ["Connector"]
+__all__ = ["AliasConnector"]
 
 _REJECTED_LOGIN: Final = re.compile(
     r'\bpassw|authentication failed|pg_hba\.conf|role ".*" (does not exist|is not permitted)|no such user'
@@ -28,8 +29,8 @@ _REJECTED_LOGIN: Final = re.compile(
 """The messages of PostgreSQL and PgBouncer for a rejected login, which has no SQLSTATE, and the codes of MySQL."""
 
 
-class Connector:
-    """Opens connections to the database `alias`, with `changes` to its parameters."""
+class AliasConnector:
+    """Opens connections to the database `alias`, with the `changes` that `finish_via` makes to its parameters."""
 
     def __init__(self, alias: str, driver: str, changes: Mapping[str, Any]) -> None:
         self._alias = alias
@@ -61,4 +62,15 @@ class Connector:
                     raise
         connection = connect_within(None, self._driver, lambda **given: wrapper.get_new_connection(given), **parameters)
         self._needs_backend = True
+        self._check_route(connection)
         return connection
+
+    def _check_route(self, connection: Any) -> None:
+        """Close `connection` and raise `ConfigError` if the backend has replaced an address in `finish_via`."""
+        for name in ("host", "port", "dbname"):
+            if name in self._changes and str(getattr(connection.info, name)) not in str(self._changes[name]).split(","):
+                connection.close()
+                raise ConfigError(
+                    f"finish_via of {self._alias!r} has no effect, because the backend's get_new_connection() replaces "
+                    f"its {name}. Let that method supply only the user and the password"
+                )

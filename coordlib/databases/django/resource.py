@@ -21,7 +21,7 @@ from coordlib.databases.base import cleaning_up, explain_repeatable_read
 from coordlib.databases.django import patching
 from coordlib.databases.django.atomic_requests import mark_atomic_requests, take_over, try_to_commit_early
 from coordlib.databases.django.branches import DECORATOR_ADVICE, DjangoBranch, SavepointBranch, allows_durable_block
-from coordlib.databases.django.connector import Connector
+from coordlib.databases.django.connector import AliasConnector
 from coordlib.databases.django.internals import Connection, Guard
 from coordlib.databases.django.lookup import (
     CONNECTION_IN_USE,
@@ -255,7 +255,7 @@ class Django(AliasResource):
 
     def _make_adapter(self, changes: Mapping[str, Any]) -> Adapter:
         """Create an adapter whose own connections have `changes` to their parameters."""
-        connect = Connector(self.alias, self.driver, changes).connect
+        connect = AliasConnector(self.alias, self.driver, changes).connect
         options: dict[str, Any] = {"is_durable": self._is_durable}
         if self.is_test_database:
             options["idle_max"] = 0  # Django cannot drop a test database that has connections

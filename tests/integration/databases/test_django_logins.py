@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator
 from importlib import import_module
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -14,7 +15,7 @@ import pytest
 from django.db import connection
 
 import coordlib
-from coordlib.databases.django.connector import Connector
+from coordlib.databases.django.connector import AliasConnector
 from coordlib.databases.django.resource import Django
 from coordlib.testing.databases import PostgreSQLServer
 from tests.support import services
@@ -29,14 +30,14 @@ only_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=T
 
 @pytest.fixture
 def logins(database: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
-    """Install the backend "vault", which supplies a password. Return the parameters with which it has been called."""
+    """Install the backend "vault", which supplies a password and a port. Return the parameters of its calls."""
     calls: list[dict[str, Any]] = []
     base: Any = import_module(f"{database['ENGINE']}.base").DatabaseWrapper
 
     class DatabaseWrapper(base):  # type: ignore[misc]
         def get_new_connection(self, parameters: dict[str, Any]) -> Any:
             calls.append(parameters)
-            return super().get_new_connection(parameters | {"password": "token"})
+            return super().get_new_connection(parameters | {"password": "token", "port": 5432})
 
     module = ModuleType("vault.base")
     vars(module)["DatabaseWrapper"] = DatabaseWrapper
@@ -79,7 +80,7 @@ def test_the_backend_is_remembered_and_gets_the_changes_but_not_djangos_pool(
 ) -> None:
     register(**account)
     connection.settings_dict["OPTIONS"] = {"pool": True}
-    connector = Connector("default", "psycopg", {"application_name": "finishing"})
+    connector = AliasConnector("default", "psycopg", {"application_name": "finishing"})
     for _ in range(2):
         with connector.connect() as opened:
             assert sql(opened, "SHOW application_name") == [("finishing",)]
@@ -89,11 +90,21 @@ def test_the_backend_is_remembered_and_gets_the_changes_but_not_djangos_pool(
 
 
 @only_postgresql
+@pytest.mark.usefixtures("logins")
+def test_a_backend_that_would_bypass_finish_via_is_refused(account: dict[str, Any], register: Register) -> None:
+    register(**account)
+    directory = Path(account["HOST"])
+    (directory / ".s.PGSQL.6432").symlink_to(directory / ".s.PGSQL.5432")
+    with pytest.raises(coordlib.ConfigError, match="replaces its port"):
+        AliasConnector("default", "psycopg", {"port": 6432}).connect()
+
+
+@only_postgresql
 def test_the_backend_is_not_used_without_a_rejected_login(logins: list[dict[str, Any]], register: Register) -> None:
     """It could lend a connection from a pool, which requests that wait for a branch may have exhausted."""
     register(ENGINE="vault")
     logins.clear()
-    Connector("default", "psycopg", {}).connect().close()
+    AliasConnector("default", "psycopg", {}).connect().close()
     with pytest.raises(psycopg.OperationalError):
-        Connector("default", "psycopg", {"port": 1}).connect()
+        AliasConnector("default", "psycopg", {"port": 1}).connect()
     assert logins == []
