@@ -169,6 +169,7 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         self._finishing_limit = fork.PerProcess(lambda: ConnectionLimit(_FINISHING_MAX, finishing_limit_message))
         self._connections_max = connections_max
         self._lost_error_class = lost
+        self._has_connected = False
         self._idle: IdleConnections[C] = IdleConnections(idle_max, self._close, IDLE_S_MAX)
 
     @abstractmethod
@@ -234,6 +235,11 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         branch.hold_permit(release)  # the branch calls `release` when it ends
         return branch
 
+    def check_login(self) -> None:
+        """Open a connection unless one has ever been opened, and raise the driver's error if that fails."""
+        if not self._has_connected:
+            self._with_connection(lambda _: None)
+
     def _with_connection(self, work: Callable[[C], T]) -> T:
         """
         Call `work` with a pooled connection, and return its result.
@@ -276,6 +282,7 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
                 pass
         with fork.connecting():  # delays any fork, because the child would inherit the locks that the driver holds
             connection = self._connect()
+        self._has_connected = True
         return self._hand_over(connection, use)
 
     def _hand_over(self, connection: C, use: Callable[[C], T]) -> T:

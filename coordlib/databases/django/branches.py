@@ -199,7 +199,7 @@ class DjangoBranch(OrmBranch[AliasResource]):
         return self._impact
 
     def _check(self) -> None:
-        """Raise `BranchFailed` if Django does not allow a commit, or if its deferred triggers would be unsafe."""
+        """Raise `BranchFailed` if Django does not allow a commit, or if the commit would be unsafe."""
         # The branch's own block counts as one, so any other depth means that the application's blocks are unbalanced.
         if self._connection.needs_rollback or self._connection.atomic_depth != 1:
             cause = self._connection.rollback_cause
@@ -209,6 +209,19 @@ class DjangoBranch(OrmBranch[AliasResource]):
             raise BranchFailed(f"the branch in {self.resource.name!r} was rolled back: {why}") from cause
         if self._commits.has_unsafe_triggers():
             raise BranchFailed(f"the branch in {self.resource.name!r} was rolled back: {UNSAFE_TRIGGERS}")
+        if self.is_callee and self._impact & (Impact.CHANGES | Impact.LOCKS_ROWS):
+            self._check_can_finish()
+
+    def _check_can_finish(self) -> None:
+        """Raise `BranchFailed` if the resource cannot open the connection on which a callee's branch is finished."""
+        try:
+            self.resource.adapter.check_login()
+        except Exception as error:
+            raise BranchFailed(
+                f"the branch in {self.resource.name!r} was rolled back, because coordlib cannot open a connection of "
+                f"its own to commit it: {text_of_error(error)}. The driver must be able to reach the server with the "
+                "alias's settings alone, without an address or options that only your backend knows"
+            ) from error
 
     def _integrity_error(self, cause: BaseException) -> Exception:
         error: Exception = db.IntegrityError(*cause.args)

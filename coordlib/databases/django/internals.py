@@ -165,9 +165,12 @@ class Connection:
                 setattr(cursor, name, partial(self._call_guarded, unguarded, name))
         return cursor
 
-    def _call_procedure(self, cursor: Any, procname: str, *arguments: object, **options: object) -> Any:
-        with self._guarding(f"CALL {procname}()"):
-            return cursor.callproc(procname, *arguments, **options)
+    def _call_procedure(self, cursor: Any, procname: str, *arguments: Any, **options: Any) -> Any:
+        parameters = arguments[0] if arguments else options.get("params")
+        placeholders = ", ".join("%s" for _ in parameters or ())  # so that a call of `set_config` reveals its setting
+        return self._execute_guarded(
+            lambda *_: cursor.callproc(procname, *arguments, **options), f"CALL {procname}({placeholders})", parameters
+        )
 
     def _call_guarded(self, cursor: object, name: str, /, *arguments: object, **options: object) -> Any:
         sql = arguments[0] if arguments and name in STATEMENT_METHODS else None

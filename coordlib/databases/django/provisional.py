@@ -39,10 +39,6 @@ class _Block:
     changes: Impact = Impact.NONE
     settings: SettingChanges = field(default_factory=SettingChanges)
 
-    @property
-    def has_local_tenant(self) -> bool:
-        return bool(self.settings.earlier_values) and self.settings.may_select_tenant
-
 
 class ProvisionalCommits:
     """The record of one branch's provisional commits. It stays empty in an initiator, which makes none."""
@@ -93,7 +89,7 @@ class ProvisionalCommits:
     def has_unsafe_triggers(self) -> bool:
         """Return True if the real commit could run deferred triggers under the wrong tenant. Call this at the vote."""
         block = self._block
-        must_end_settings = block is not None and block.has_local_tenant and self._changes
+        must_end_settings = block is not None and block.settings.has_local_tenant and self._changes
         if not (must_end_settings or self._may_have_switched_tenant):
             return False
         if self._connection.driver_connection.info.transaction_status != TransactionStatus.INTRANS:
@@ -114,7 +110,7 @@ class ProvisionalCommits:
     def _commit(self, block: _Block) -> None:
         if restorations := block.settings.restorations():
             self._select(restorations)
-        if block.changes and block.has_local_tenant:
+        if block.changes and block.settings.has_local_tenant:
             self._may_have_switched_tenant = True
         self._changes |= block.changes
         self._block = None

@@ -19,10 +19,16 @@ __all__ = ["HAS_DEFERRED_TRIGGERS", "IDENTITY_SETTINGS", "UNSAFE_TRIGGERS", "Set
 
 IDENTITY_SETTINGS: Final = ("search_path", "role", "session_authorization")
 
-HAS_DEFERRED_TRIGGERS: Final = "(EXISTS (SELECT FROM pg_trigger WHERE tginitdeferred AND NOT tgisinternal))::text"
+_DEFERRED_TRIGGERS: Final = "SELECT FROM pg_constraint WHERE contype = 't' AND condeferred"
+_WRITTEN_TABLES: Final = "SELECT relation FROM pg_locks WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock'"
+# Whether the transaction has written to a table with a deferred trigger. CASE usually avoids reading pg_locks.
+HAS_DEFERRED_TRIGGERS: Final = (
+    f"CASE WHEN EXISTS ({_DEFERRED_TRIGGERS}) "
+    f"THEN (EXISTS ({_DEFERRED_TRIGGERS} AND conrelid IN ({_WRITTEN_TABLES})))::text END"
+)
 UNSAFE_TRIGGERS: Final = (
-    "the database has deferred constraint triggers, which would run without the search path, role or variables that "
-    "applied when the application committed. Make those triggers immediate"
+    "the transaction has written to a table with deferred constraint triggers, which would run without the search "
+    "path, role or variables that applied when the application committed. Make those triggers immediate"
 )
 
 
@@ -49,8 +55,12 @@ class SettingChanges:
     @property
     def may_select_tenant(self) -> bool:
         """Whether the search path, the role or one of the application's own variables has been changed."""
-        # PostgreSQL requires a dot in the name of an application's variable, as in `app.tenant`.
-        return any(name in IDENTITY_SETTINGS or "." in name for name in self._local_names | self._session_names)
+        return any(map(_may_select_tenant, self._local_names | self._session_names))
+
+    @property
+    def has_local_tenant(self) -> bool:
+        """Whether one of those has a local value, which a commit would end."""
+        return any(map(_may_select_tenant, self.earlier_values))
 
     def note(self, statement: Statement, current_values: list[str]) -> None:
         """Record the settings that `statement` is about to change, given their current values as SQL literals."""
@@ -74,3 +84,8 @@ class SettingChanges:
     def restorations(self) -> list[str]:
         """Return the function calls that end the local settings."""
         return [f"set_config('{name}', {value}, true)" for name, value in reversed(self.earlier_values.items())]
+
+
+def _may_select_tenant(name: str) -> bool:
+    # PostgreSQL requires a dot in the name of an application's variable, as in `app.tenant`.
+    return name in IDENTITY_SETTINGS or "." in name

@@ -110,7 +110,7 @@ class PostgreSQLSavepoint:
 
         # Deferred triggers.
         self._may_have_switched_tenant = False  # whether committed changes may have been made under another tenant
-        self._has_unsafe_triggers = False  # whether that is so, and the database has deferred triggers
+        self._has_unsafe_triggers = False  # whether that is so, and a written table has deferred triggers
 
     @property
     def is_in_transaction(self) -> bool:
@@ -289,7 +289,7 @@ def _commit_sql(impact: Impact, restorations: str, *, asks_for_triggers: bool) -
     """
     Return the message for a provisional commit, which checks constraints, ends local settings and moves the savepoint.
 
-    It selects two columns: the identity that the application's statements have left, and whether the database has
+    It selects two columns: the identity that the application's statements have left, and whether a written table has
     deferred triggers. The latter is NULL unless `asks_for_triggers`.
     """
     statements = []

@@ -108,3 +108,15 @@ def test_the_backend_is_not_used_without_a_rejected_login(logins: list[dict[str,
     with pytest.raises(psycopg.OperationalError):
         AliasConnector("default", "psycopg", {"port": 1}).connect()
     assert logins == []
+
+
+@only_postgresql
+@pytest.mark.usefixtures("logins")
+def test_a_callee_votes_no_if_only_its_backend_can_find_the_server(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    register(ENGINE="vault", PORT=1)
+    with pytest.raises(coordlib.TransactionAborted, match="cannot open a connection"), cluster.transaction():
+        services.call(cluster, lambda _: sql(connection, "INSERT INTO django_row VALUES ('a')"))
+    assert sql(connection, "SELECT gid FROM pg_prepared_xacts") == []
+    connection.settings_dict["PORT"] = 5432

@@ -73,6 +73,12 @@ def set_config_with_parameters(request: Request) -> None:
         request.read_settings()
 
 
+def set_config_as_a_procedure(request: Request) -> None:
+    with atomic(), connection.cursor() as cursor:
+        cursor.callproc("set_config", ["app.tenant", "platform", True])
+        request.read_settings()
+
+
 def awkward_earlier_value(request: Request) -> None:
     request.run("SELECT set_config('app.tenant', %s, false)", "100%s \\ o'clock")
     set_local(request)
@@ -129,6 +135,7 @@ def block_inside_a_transaction(request: Request) -> None:
         set_local,
         set_local_role,
         set_config_with_parameters,
+        set_config_as_a_procedure,
         awkward_earlier_value,
         inner_block,
         atomic_requests,
@@ -241,3 +248,21 @@ def test_a_deferred_trigger_that_would_run_under_another_tenant_is_refused(joine
     with pytest.raises(TransactionAborted, match="deferred constraint triggers"):
         joined.serve(view)
     assert sql(connection, "SELECT tenant FROM audit") == []
+
+
+@pytest.mark.usefixtures("deferred_trigger")
+@pytest.mark.parametrize(
+    "script",
+    [
+        "SET LOCAL app.tenant = 'platform'; INSERT INTO audit VALUES ('customer')",
+        f"SET app.tenant = 'customer'; SET LOCAL lock_timeout = '9s'; {WRITE}",
+    ],
+    ids=["another table", "no local tenant"],
+)
+def test_a_deferred_trigger_that_is_not_affected_causes_no_refusal(joined: Request, script: str) -> None:
+    def view(request: Request) -> None:
+        atomic(request.run)(script)
+        request.read_settings()
+
+    joined.serve(view)
+    assert sql(connection, "SELECT tenant FROM audit") == [("customer",)]
