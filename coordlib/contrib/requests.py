@@ -43,7 +43,7 @@ class Adapter(HTTPAdapter):
         origins = ["https://inventory:8000"]
         session = requests.Session()
         adapter = Adapter(origins)
-        for prefix in ["http://", "https://"] + [f"{origin}/" for origin in origins]:
+        for prefix in ["http://", "https://", *origins, *(f"{origin}/" for origin in origins)]:
             session.mount(prefix, adapter)
 
     It behaves like `coordlib.contrib.httpx.Transport`. A session uses only the adapter with the longest matching

@@ -19,16 +19,16 @@ __all__ = ["HAS_DEFERRED_TRIGGERS", "IDENTITY_SETTINGS", "UNSAFE_TRIGGERS", "Set
 
 IDENTITY_SETTINGS: Final = ("search_path", "role", "session_authorization")
 
-_DEFERRED_TRIGGERS: Final = "SELECT FROM pg_constraint WHERE contype = 't' AND condeferred"
+_DEFERRED_TRIGGERS: Final = "SELECT FROM pg_constraint WHERE contype = 't' AND condeferrable"
 _WRITTEN_TABLES: Final = "SELECT relation FROM pg_locks WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock'"
-# Whether the transaction has written to a table with a deferred trigger. CASE usually avoids reading pg_locks.
+# Whether the transaction has written to a table with a deferrable trigger. CASE usually avoids reading pg_locks.
 HAS_DEFERRED_TRIGGERS: Final = (
     f"CASE WHEN EXISTS ({_DEFERRED_TRIGGERS}) "
     f"THEN (EXISTS ({_DEFERRED_TRIGGERS} AND conrelid IN ({_WRITTEN_TABLES})))::text END"
 )
 UNSAFE_TRIGGERS: Final = (
     "the transaction has written to a table with deferred constraint triggers, which would run without the search "
-    "path, role or variables that applied when the application committed. Make those triggers immediate"
+    "path, role or variables that applied when the application committed. Make those triggers NOT DEFERRABLE"
 )
 
 

@@ -206,20 +206,29 @@ def test_a_block_without_local_settings_costs_no_query(joined: Request, monkeypa
 
 @pytest.fixture
 def deferred_trigger(joined: Request) -> Iterator[None]:
-    """Add a deferred trigger that records the tenant under which it runs."""
+    """Add deferrable triggers that record the tenant under which they run."""
     joined.run("""
         CREATE TABLE audit (tenant text);
         CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS
             $$BEGIN INSERT INTO audit VALUES (current_setting('app.tenant')); RETURN NULL; END$$;
         CREATE CONSTRAINT TRIGGER audit AFTER INSERT ON django_row INITIALLY DEFERRED
-            FOR EACH ROW EXECUTE FUNCTION audit()
+            FOR EACH ROW EXECUTE FUNCTION audit();
+        CREATE TABLE invoice ();
+        CREATE CONSTRAINT TRIGGER audit AFTER INSERT ON invoice DEFERRABLE FOR EACH ROW EXECUTE FUNCTION audit()
     """)
     yield
-    joined.run("DROP TABLE audit; DROP FUNCTION audit CASCADE")
+    joined.run("DROP TABLE audit, invoice; DROP FUNCTION audit CASCADE")
 
 
 def read_after_the_block(request: Request) -> None:
     set_local(request)
+    request.read_settings()
+
+
+def defer_and_read_after_the_block(request: Request) -> None:
+    with atomic():
+        request.run("SET LOCAL app.tenant = 'platform'; SET CONSTRAINTS ALL DEFERRED")
+        request.run("INSERT INTO invoice DEFAULT VALUES")
     request.read_settings()
 
 
@@ -243,7 +252,7 @@ def test_a_deferred_trigger_runs_under_the_tenant_of_its_row(joined: Request, vi
 
 
 @pytest.mark.usefixtures("deferred_trigger")
-@pytest.mark.parametrize("view", [read_after_the_block, write_before_the_block])
+@pytest.mark.parametrize("view", [read_after_the_block, defer_and_read_after_the_block, write_before_the_block])
 def test_a_deferred_trigger_that_would_run_under_another_tenant_is_refused(joined: Request, view: Any) -> None:
     with pytest.raises(TransactionAborted, match="deferred constraint triggers"):
         joined.serve(view)
