@@ -13,8 +13,8 @@ The server does not remember how a finished branch ended. So each branch inserts
 prepares. If the marker exists afterwards, the branch was committed (see `markers`).
 
 A replica has copies of the primary's prepared branches, and MySQL finishes those on request even if it is read-only. A
-connection can outlive a switchover, so a branch is listed or finished only after `MariaDB._require_primary`. See
-`MariaDB.finish` for a server that is demoted just after that check.
+connection can outlive a switchover, so a branch is listed or finished only while its server is writable. See
+`MariaDB.on_primary`.
 
 Older versions of MariaDB are refused, because they roll back a prepared branch when its connection closes. Tables
 without transactions (MyISAM, Aria) keep their changes even after a rollback.
@@ -27,7 +27,7 @@ import hashlib
 import logging
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 
@@ -330,12 +330,6 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         """
         Commit or roll back a prepared branch on the primary.
 
-        The server is checked twice. The first check keeps the statement away from a replica, where it would break
-        replication. But a whole switchover can happen while the statement is on its way. The branch would then still be
-        prepared on the new primary, and if it counted as finished, recovery would take it for a duplicate request and
-        roll it back. So the result only counts if the server is still writable afterwards. In that case its replica
-        receives the statement, because a switchover makes the primary read-only before it waits for the replica.
-
         Raises:
             ResourceBusy: The branch's connection is still open, or has just closed.
             ConfigError: The server is read-only. Another attempt is safe, and will use a new connection.
@@ -344,12 +338,25 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
 
         def finish_on_primary(connection: Connection) -> Finish:
             session = session_of(connection)
-            self._require_primary(session)
-            finish = self._finish_from_elsewhere(session, branch.gtid, branch.bqual, commit)
-            self._require_primary(session)
-            return finish
+            with self.on_primary(session):
+                return self._finish_from_elsewhere(session, branch.gtid, branch.bqual, commit)
 
         return self._with_connection(finish_on_primary)
+
+    @contextlib.contextmanager
+    def on_primary(self, session: ServerSession) -> Iterator[None]:
+        """
+        Raise `ReadOnlyServer` unless the server is writable both before and after a block that finishes a branch.
+
+        The first check keeps the statement away from a replica, where it would break replication. But a whole
+        switchover can happen while the statement is on its way. The branch would then still be prepared on the new
+        primary, and if it counted as finished, recovery would take it for a duplicate request and roll it back. If the
+        server is still writable afterwards, its replica receives the statement, because a switchover makes the primary
+        read-only before it waits for the replica.
+        """
+        self._require_primary(session)
+        yield
+        self._require_primary(session)
 
     def _finish_from_elsewhere(self, session: ServerSession, gtid: bytes, bqual: bytes, commit: bool) -> Finish:
         """
@@ -736,7 +743,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
             # It is unknown whether XA PREPARE took effect. If it did not, disconnecting rolls the branch back. If it
             # did, the branch is finished on another connection below.
             self._session.disconnect()
-        if self.is_connected and not (self._is_detached or self._is_restored):
+        if not self._is_detached and self.is_connected:
             finish = self._finish_here(commit)
         else:
             finish = self.resource.finish(PreparedBranch(self.gtid, self.bqual, self._xid), commit)
@@ -746,14 +753,18 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         """
         Finish the branch on the connection that prepared it, unless the server has become read-only.
 
-        MariaDB refuses the statement in that case. On MySQL, a prepared branch no longer needs the session's settings,
-        so the statement that restores them comes first, and makes the check. A callee's branch does not get here on
-        MySQL, and any other needs no second check: if the new primary still has it, recovery completes it.
+        Only a callee's branch needs both checks of `MariaDB.on_primary`. If the new primary still has any other,
+        recovery completes it. MariaDB makes the first check itself. On MySQL, a prepared branch no longer needs the
+        session's settings, so the statement that restores them comes first, and makes that check.
         """
+        finish = partial(self.resource.finish_on, self._session, self.gtid, self.bqual, commit)
         try:
+            if _is_of_callee(self.bqual):
+                with self.resource.on_primary(self._session):
+                    return finish()
             if self._kind.DETACHES:
                 self._restore_session_on_primary()
-            return self.resource.finish_on(self._session, self.gtid, self.bqual, commit)
+            return finish()
         except (self._session.Error, ReadOnlyServer):
             self._session.disconnect()  # so that the next attempt uses one of the resource's own connections
             raise

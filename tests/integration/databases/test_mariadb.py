@@ -36,7 +36,7 @@ from coordlib.txn.branches import (
 )
 from coordlib.txn.gtid import BranchName, join_gtid, node_tag
 from tests.support import services
-from tests.support.databases import INSERT, Clock, Maria, opened, retry_while_busy, sql, stopped
+from tests.support.databases import INSERT, Clock, Maria, branch_arguments, opened, retry_while_busy, sql, stopped
 from tests.support.engines import Application, save
 from tests.support.programs import until
 
@@ -642,6 +642,24 @@ def test_the_connection_that_prepared_a_branch_does_not_finish_it_on_a_demoted_s
     set_read_only(False)
     getattr(branch, end)()
     assert maria.rows() == (["a"] if end == "commit" else [])
+
+
+def test_a_callee_that_keeps_its_connection_does_not_commit_on_a_demoted_server(
+    maria: Maria, set_read_only: Any
+) -> None:
+    """The test's user is an administrator, whom MariaDB would allow to commit there."""
+    gtid, _, remaining_s = branch_arguments(maria.resource)
+    bqual = BranchName(maria.resource.tag, node_tag("n1"), 1, execution=7).pack()
+    branch = maria.resource.begin(gtid, bqual, remaining_s)
+    sql(branch.connection, INSERT, "a")
+    branch.prepare()
+    set_read_only(True)
+    with pytest.raises(ConfigError, match="read-only"):
+        branch.commit()
+    assert maria.rows() == []
+    set_read_only(False)
+    retry_while_busy(branch.commit)
+    assert maria.rows() == ["a"]
 
 
 @only_mysql
