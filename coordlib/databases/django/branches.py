@@ -209,19 +209,11 @@ class DjangoBranch(OrmBranch[AliasResource]):
             raise BranchFailed(f"the branch in {self.resource.name!r} was rolled back: {why}") from cause
         if self._commits.has_unsafe_triggers():
             raise BranchFailed(f"the branch in {self.resource.name!r} was rolled back: {UNSAFE_TRIGGERS}")
+        # A callee's branch is finished on one of the resource's own connections.
         if self.is_callee and self._impact & (Impact.CHANGES | Impact.LOCKS_ROWS):
-            self._check_can_finish()
-
-    def _check_can_finish(self) -> None:
-        """Raise `BranchFailed` if the resource cannot open the connection on which a callee's branch is finished."""
-        try:
-            self.resource.adapter.check_login()
-        except Exception as error:
-            raise BranchFailed(
-                f"the branch in {self.resource.name!r} was rolled back, because coordlib cannot open a connection of "
-                f"its own to commit it: {text_of_error(error)}. The driver must be able to reach the server with the "
-                "alias's settings alone, without an address or options that only your backend knows"
-            ) from error
+            why = self.resource.explain_unreachable(self._connection.driver_connection)
+            if why:
+                raise BranchFailed(f"the branch in {self.resource.name!r} was rolled back, because {why}")
 
     def _integrity_error(self, cause: BaseException) -> Exception:
         error: Exception = db.IntegrityError(*cause.args)

@@ -30,13 +30,19 @@ _REJECTED_LOGIN: Final = re.compile(
 
 
 class AliasConnector:
-    """Opens connections to the database `alias`, with the `changes` that `finish_via` makes to its parameters."""
+    """
+    Opens connections to the database `alias`, with the `changes` that `finish_via` makes to its parameters.
+
+    Attributes:
+        database_name: The database that the latest connection has asked PostgreSQL for, or None if there is none.
+    """
 
     def __init__(self, alias: str, driver: str, changes: Mapping[str, Any]) -> None:
         self._alias = alias
         self._driver = driver
         self._changes = changes
         self._needs_backend = False
+        self.database_name: str | None = None
 
     def connect(self) -> Any:
         """Return a new connection of the driver, or raise the driver's error."""
@@ -46,6 +52,8 @@ class AliasConnector:
         without_pool = {name: value for name, value in options.items() if name != "pool"}
         wrapper.settings_dict = wrapper.settings_dict | {"OPTIONS": without_pool}
         connection = self._log_in(wrapper)
+        if wrapper.vendor == "postgresql":
+            self.database_name = connection.info.dbname
         # Use the same role as Django's own connections, because only the owner of a prepared transaction may finish it.
         if role := options.get("assume_role"):
             with connection.cursor() as cursor:

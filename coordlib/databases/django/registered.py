@@ -6,7 +6,7 @@ from abc import abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from coordlib.databases.orm import Adapter, OrmResource, watching_if_open
 from coordlib.databases.pools import CONNECT_S
@@ -41,6 +41,10 @@ class AliasResource(OrmResource[BaseDatabaseWrapper]):
     @abstractmethod
     def adapter(self) -> Adapter:
         """The `PostgreSQL` or `MariaDB` resource that runs the statements of two-phase commit."""
+
+    @abstractmethod
+    def explain_unreachable(self, driver_connection: Any) -> str:
+        """Return why the resource could not finish a branch that `driver_connection` prepares, or "" if it could."""
 
 
 attached: Final[list[AliasResource]] = []

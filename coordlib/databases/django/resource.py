@@ -38,6 +38,7 @@ from coordlib.databases.postgresql.second_route import check_finish_via
 from coordlib.errors import ConfigError, UsageError
 from coordlib.frameworks import HookContext, frameworks, independent_aliases
 from coordlib.system import fork
+from coordlib.txn.aborts import text_of_error
 from coordlib.txn.branches import Finish, PreparedBranch
 from coordlib.txn.frameworks import TransactionFinder, process_hook_states
 
@@ -104,6 +105,7 @@ class Django(AliasResource):
         self._adapter_lock = fork.PerProcess(threading.RLock)
         # The values of `self.cluster`, which identifies the cluster, and of the setting NAME when `_adapter` was made.
         self._adapter_made_for: tuple[bytes, str] | None = None
+        self._connector: AliasConnector  # set together with `_adapter`
 
     @property
     def _settings(self) -> dict[str, Any]:
@@ -242,9 +244,10 @@ class Django(AliasResource):
         # Without the lock, simultaneous first requests would replace each other's adapter, whose connections then leak.
         with self._adapter_lock.get():
             if self._adapter is None or self._adapter_made_for != wanted:
-                adapter = self._make_adapter({})
+                self._connector = AliasConnector(self.alias, self.driver, {})
+                adapter = self._make_adapter(self._connector)
                 if self._finish_via is not None and not self.is_test_database:
-                    adapter.finish_via(self._make_adapter(self._finish_via))
+                    adapter.finish_via(self._make_adapter(AliasConnector(self.alias, self.driver, self._finish_via)))
                 adapter.open(self.cluster)
                 previous = self._adapter
                 self._adapter = adapter
@@ -253,21 +256,34 @@ class Django(AliasResource):
                     previous.close()
             return self._adapter
 
-    def _make_adapter(self, changes: Mapping[str, Any]) -> Adapter:
-        """Create an adapter whose own connections have `changes` to their parameters."""
-        connect = AliasConnector(self.alias, self.driver, changes).connect
+    def _make_adapter(self, connector: AliasConnector) -> Adapter:
         options: dict[str, Any] = {"is_durable": self._is_durable}
         if self.is_test_database:
             options["idle_max"] = 0  # Django cannot drop a test database that has connections
         if SERVER_KINDS.get(self.driver) == "mysql":
             options["has_markers"] = self._has_markers
         if self._has_supported_driver:
-            return make_adapter(self.driver, self.name, connect, self._isolation_remedy, **options)
+            return make_adapter(self.driver, self.name, connector.connect, self._isolation_remedy, **options)
         raise ConfigError(
             f"the database {self.alias!r} cannot take part in a transaction: that needs PostgreSQL with psycopg 2 or "
             "3, or MySQL or MariaDB with mysqlclient or PyMySQL. To use it outside of transactions, list only the "
             "other aliases in the setting COORDLIB_DATABASES"
         )
+
+    def explain_unreachable(self, driver_connection: Any) -> str:
+        remedy = "Put the real address and database name in DATABASES, and remove options that the driver rejects"
+        try:
+            self.adapter.check_login()
+        except Exception as error:
+            return f"coordlib cannot open a connection of its own to commit it: {text_of_error(error)}. {remedy}"
+        # PostgreSQL finishes a branch only in the database that has prepared it.
+        own_name = self._connector.database_name
+        if own_name is not None and own_name != driver_connection.info.dbname:
+            return (
+                f"the backend has chosen the database {driver_connection.info.dbname!r}, but coordlib would commit in "
+                f"{own_name!r}. {remedy}"
+            )
+        return ""
 
     def prepared(self) -> list[PreparedBranch]:
         return self.adapter.prepared() if self._has_supported_driver else []

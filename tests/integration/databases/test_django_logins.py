@@ -29,15 +29,18 @@ only_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=T
 
 
 @pytest.fixture
-def logins(database: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
+def logins(
+    database: dict[str, Any], monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> list[dict[str, Any]]:
     """Install the backend "vault", which supplies a password and a port. Return the parameters of its calls."""
     calls: list[dict[str, Any]] = []
+    choices = getattr(request, "param", {})
     base: Any = import_module(f"{database['ENGINE']}.base").DatabaseWrapper
 
     class DatabaseWrapper(base):  # type: ignore[misc]
         def get_new_connection(self, parameters: dict[str, Any]) -> Any:
             calls.append(parameters)
-            return super().get_new_connection(parameters | {"password": "token", "port": 5432})
+            return super().get_new_connection(parameters | {"password": "token", "port": 5432} | choices)
 
     module = ModuleType("vault.base")
     vars(module)["DatabaseWrapper"] = DatabaseWrapper
@@ -46,7 +49,7 @@ def logins(database: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> list[di
 
 
 @pytest.fixture
-def account(database: dict[str, Any], request: pytest.FixtureRequest) -> Iterator[dict[str, Any]]:
+def account(database: dict[str, Any]) -> Iterator[dict[str, Any]]:
     """Yield the settings for an account that needs the password "token"."""
     if "postgresql" in database["ENGINE"]:
         with running(lambda: PostgreSQLServer(fsync="off")) as server:
@@ -120,3 +123,15 @@ def test_a_callee_votes_no_if_only_its_backend_can_find_the_server(
         services.call(cluster, lambda _: sql(connection, "INSERT INTO django_row VALUES ('a')"))
     assert sql(connection, "SELECT gid FROM pg_prepared_xacts") == []
     connection.settings_dict["PORT"] = 5432
+
+
+@only_postgresql
+@pytest.mark.usefixtures("logins")
+@pytest.mark.parametrize("logins", [{"dbname": "postgres"}], indirect=True)
+def test_a_callee_votes_no_if_its_backend_chooses_another_database(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    register(ENGINE="vault", NAME="template1")
+    with pytest.raises(coordlib.TransactionAborted, match="would commit in 'template1'"), cluster.transaction():
+        services.call(cluster, lambda _: sql(connection, "INSERT INTO django_row VALUES ('a')"))
+    assert sql(connection, "SELECT gid FROM pg_prepared_xacts") == []
