@@ -1,4 +1,4 @@
-"""Fixtures that connect Django to the test servers."""
+"""Fixtures that connect Django to the test servers, or start further servers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ from django.db import connections
 
 import coordlib
 from coordlib.databases.django.resource import Django
-from tests.support.database_servers import import_driver
+from coordlib.testing.databases import PostgreSQLServer
+from tests.support.database_servers import import_driver, running
+from tests.support.replication import ReplicatedPostgreSQL
 
 
 @pytest.fixture(scope="module", params=["postgresql", "mariadb", "mysql"])
@@ -86,3 +88,12 @@ def register(cluster: coordlib.Cluster, database: dict[str, Any]) -> Iterator[Ca
         forget(resource.alias)
     connections.settings.clear()
     connections.settings.update(before)
+
+
+@pytest.fixture(scope="module")
+def others() -> Iterator[ReplicatedPostgreSQL]:
+    """Yield a PostgreSQL primary and its standby, which are unrelated to the usual test server."""
+    with contextlib.ExitStack() as stack:
+        servers = ReplicatedPostgreSQL(stack, stack.enter_context(running(lambda: PostgreSQLServer(fsync="off"))))
+        servers.add_standby(is_synchronous=False)
+        yield servers

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import ExitStack, closing
 from functools import partial
@@ -42,15 +42,6 @@ def pooler(postgres: Postgres, postgresql_server: PostgreSQLServer) -> PgBouncer
 def open_pooled(postgres: Postgres, pooler: PgBouncer) -> OpenResource:
     """A function that opens a resource behind the pooler, without a cluster whose recovery could interfere."""
     return partial(postgres.open, host=str(pooler.directory))
-
-
-@pytest.fixture(scope="module")
-def others() -> Iterator[ReplicatedPostgreSQL]:
-    """An unrelated primary and its standby."""
-    with ExitStack() as stack:
-        servers = ReplicatedPostgreSQL(stack, stack.enter_context(running(lambda: PostgreSQLServer(fsync="off"))))
-        servers.add_standby(is_synchronous=False)
-        yield servers
 
 
 @pytest.fixture(params=["another database", "another server", "a standby"])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -17,7 +17,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 import coordlib
 from coordlib.databases import AsyncSQLAlchemy, Django, SQLAlchemy
 from coordlib.errors import TransactionAborted, TransactionRefused
-from coordlib.testing.databases import DatabaseServer, MariaDBServer, PostgreSQLServer
+from coordlib.testing.databases import DatabaseServer, MariaDBServer
 from tests.support import services
 from tests.support.database_servers import running
 from tests.support.databases import Maria, Postgres, sql
@@ -27,15 +27,6 @@ pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
 ADVICE = r"if cluster\.in_transaction\(\): return primary.*coordlib\.independent\(\)"
 WRITE = "INSERT INTO item VALUES ('a')"
-
-
-@pytest.fixture(scope="module")
-def others() -> Iterator[ReplicatedPostgreSQL]:
-    """Yield a writable server, which stands for another shard, and a standby, which stands for any replica."""
-    with ExitStack() as stack:
-        servers = ReplicatedPostgreSQL(stack, stack.enter_context(running(lambda: PostgreSQLServer(fsync="off"))))
-        servers.add_standby(is_synchronous=False)
-        yield servers
 
 
 def url_of(server: DatabaseServer, database: str = "postgres", driver: str = "psycopg") -> str:
