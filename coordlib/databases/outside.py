@@ -43,7 +43,7 @@ _FORBIDDEN: Final = Impact.WRITES | Impact.UNOBSERVED | Impact.LOCKS
 """What is always refused: writes, unchecked use of the driver's connection, and locks that end with a transaction."""
 
 _READS_NO_ROWS: Final = Impact.RELEASES_ADVISORY | Impact.SAVEPOINT | Impact.SETS_TRANSACTION | Impact.ENDS_TRANSACTION
-"""The statements that a replica may always run. A query ahead of some of them would make them fail."""
+"""The statements that a replica may always run. Some of them would fail if a query came first."""
 
 _SELECT_IF_REPLICA: Final = {
     Dialect.POSTGRESQL: (

@@ -1,8 +1,8 @@
 """
 Opening the connections on which a `Django` resource lists and finishes prepared branches.
 
-They must not come from a pool of the application, which may be exhausted by requests that are waiting for such a
-branch. A third-party backend can hide a pool in `get_new_connection()`, so they are normally opened with the driver.
+They must not come from the application's pool, because requests that are waiting for such a branch may have exhausted
+it. A third-party backend can hide a pool in `get_new_connection()`, so they are normally opened with the driver.
 But other backends supply a rotated password or a token there. That method is therefore used if the server rejects the
 driver's login.
 """
@@ -34,7 +34,7 @@ class AliasConnector:
     Opens connections to the database `alias`, with the `changes` that `finish_via` makes to its parameters.
 
     Attributes:
-        database_name: The database that the latest connection has asked PostgreSQL for, or None if there is none.
+        database_name: The `dbname` of the latest connection. It is None before the first one, and on MySQL.
     """
 
     def __init__(self, alias: str, driver: str, changes: Mapping[str, Any]) -> None:
