@@ -47,7 +47,7 @@ class ProvisionalCommits:
         self._connection = connection
         self._block: _Block | None = None  # the latest block that has changed rows or settings, until it is settled
         self._changes = Impact.NONE  # what was committed before that block
-        self._may_have_switched_tenant = False  # whether rows were changed under local settings that have ended
+        self._may_have_lost_settings = False  # whether rows were changed under local settings that have ended
 
     @property
     def changes(self) -> Impact:
@@ -89,14 +89,14 @@ class ProvisionalCommits:
     def has_unsafe_triggers(self) -> bool:
         """Return True if the real commit could run deferred triggers under the wrong tenant. Call this at the vote."""
         block = self._block
-        must_end_settings = block is not None and block.settings.has_local_tenant and self._changes
-        if not (must_end_settings or self._may_have_switched_tenant):
+        must_end_settings = block is not None and block.settings.can_affect_triggers and self._changes
+        if not (must_end_settings or self._may_have_lost_settings):
             return False
         if self._connection.driver_connection.info.transaction_status != TransactionStatus.INTRANS:
             return False  # the branch cannot commit anyway
         if block is not None and must_end_settings:
             self._commit(block)  # the triggers of earlier statements must not run with the block's settings
-        return self._may_have_switched_tenant and self._select([HAS_DEFERRED_TRIGGERS]) == ["true"]
+        return self._may_have_lost_settings and self._select([HAS_DEFERRED_TRIGGERS]) == ["true"]
 
     def _find_block(self, transaction_blocks: Collection[object]) -> _Block | None:
         """Return a new record for the block that the application is in, or None if it is in none."""
@@ -110,8 +110,8 @@ class ProvisionalCommits:
     def _commit(self, block: _Block) -> None:
         if restorations := block.settings.restorations():
             self._select(restorations)
-        if block.changes and block.settings.has_local_tenant:
-            self._may_have_switched_tenant = True
+        if block.changes and block.settings.can_affect_triggers:
+            self._may_have_lost_settings = True
         self._changes |= block.changes
         self._block = None
 

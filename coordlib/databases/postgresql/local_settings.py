@@ -27,8 +27,9 @@ HAS_DEFERRED_TRIGGERS: Final = (
     f"THEN (EXISTS ({_DEFERRED_TRIGGERS} AND conrelid IN ({_WRITTEN_TABLES})))::text END"
 )
 UNSAFE_TRIGGERS: Final = (
-    "the transaction has written to a table with deferred constraint triggers, which would run without the search "
-    "path, role or variables that applied when the application committed. Make those triggers NOT DEFERRABLE"
+    "the transaction has written to a table with deferred constraint triggers, which would run without the "
+    "settings, such as the search path or role, that applied when the application committed. Make those triggers NOT "
+    "DEFERRABLE"
 )
 
 
@@ -58,9 +59,9 @@ class SettingChanges:
         return any(map(_may_select_tenant, self._local_names | self._session_names))
 
     @property
-    def has_local_tenant(self) -> bool:
-        """Whether one of those has a local value, which a commit would end."""
-        return any(map(_may_select_tenant, self.earlier_values))
+    def can_affect_triggers(self) -> bool:
+        """Whether one of those, or the time zone, has a local value, which a deferred trigger must still see."""
+        return any(_may_select_tenant(name) or name == "timezone" for name in self.earlier_values)
 
     def note(self, statement: Statement, current_values: list[str]) -> None:
         """Record the settings that `statement` is about to change, given their current values as SQL literals."""

@@ -232,6 +232,11 @@ def defer_and_read_after_the_block(request: Request) -> None:
     request.read_settings()
 
 
+def read_after_a_block_with_a_time_zone(request: Request) -> None:
+    atomic(request.run)(f"SET LOCAL TIME ZONE 'Asia/Tokyo'; {WRITE}")
+    request.read_settings()
+
+
 def write_before_the_block(request: Request) -> None:
     request.run(WRITE)
     set_local(request)
@@ -252,8 +257,11 @@ def test_a_deferred_trigger_runs_under_the_tenant_of_its_row(joined: Request, vi
 
 
 @pytest.mark.usefixtures("deferred_trigger")
-@pytest.mark.parametrize("view", [read_after_the_block, defer_and_read_after_the_block, write_before_the_block])
-def test_a_deferred_trigger_that_would_run_under_another_tenant_is_refused(joined: Request, view: Any) -> None:
+@pytest.mark.parametrize(
+    "view",
+    [read_after_the_block, defer_and_read_after_the_block, read_after_a_block_with_a_time_zone, write_before_the_block],
+)
+def test_a_deferred_trigger_that_would_run_with_other_settings_is_refused(joined: Request, view: Any) -> None:
     with pytest.raises(TransactionAborted, match="deferred constraint triggers"):
         joined.serve(view)
     assert sql(connection, "SELECT tenant FROM audit") == []
