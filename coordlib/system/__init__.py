@@ -6,6 +6,7 @@ It can be imported on any system. A feature that the system lacks raises an erro
 The modules that wrap system calls are exported here, so callers write `system.sync(...)`. These others are imported by
 their own names:
 
+* `cgroups` reads a member's memory limit, and the processes of its service.
 * `fork` resets coordlib's state in a forked child.
 * `ownership` checks that other users of the host cannot interfere with a path.
 * `shutdown` lets cluster objects finish their work before the process exits.

@@ -2,6 +2,7 @@ services:
   a: &member
     build: {context: ../.., dockerfile: examples/docker/Dockerfile}
     restart: unless-stopped
+    init: true  # an application that runs as process 1 would not reap a member that has exited
     stop_grace_period: 60s  # for the last requests, and then close()
     env_file: coordlib.env
     environment: {COORDLIB_NODE: a}

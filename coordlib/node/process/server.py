@@ -9,6 +9,7 @@ object attaches there with its version. The member stops in these cases:
 * Cluster objects with a preferred version, usually a newer one, have attached. They then start their own member.
 * The last cluster object with its version has closed. If that object's process was killed instead, the member first
   *lingers* for `LINGER_MS`.
+* Its process has received SIGTERM, and the applications of its own service have exited (see `main`).
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from coordlib.node.process.versions import MemberVersion, choose_version
 from coordlib.storage.eventual import EventualFile
 from coordlib.storage.posix import PosixFileSystem, PosixLock
 from coordlib.storage.segments import SegmentStorage
-from coordlib.system import fork
+from coordlib.system import cgroups, fork
 from coordlib.wire.messages import LogLine
 
 __all__ = ["Server", "driver_maker", "main"]
@@ -257,8 +258,9 @@ def main() -> None:
     lock. The last thing written to standard error is also JSON: the error's code and message (both empty if there was
     no error), and whether the error is recorded in the `Run`.
 
-    SIGTERM does not stop the member while cluster objects are attached, because a service manager may signal all
-    processes at once while the applications still have work to finish.
+    SIGTERM does not stop the member while applications use it, because a service manager may signal all processes at
+    once while the applications still have work to finish. But it does not wait for the applications of other services,
+    or its own service could not stop. Those start the next member.
     """
     sigterms_received: list[int] = []
     signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -273,8 +275,10 @@ def main() -> None:
     server.driver.begin()
     while not server.should_stop():
         server.driver.wait_for_end(POLL_SECONDS)
-        if sigterms_received:  # stop as soon as no cluster object is attached
-            server.linger_ms = 0
+        if sigterms_received:
+            server.linger_ms = 0  # stop as soon as no cluster object is attached
+            if cgroups.is_alone_in_service("coordlib.node"):  # only members are left, such as those of other shards
+                break
     error, is_recorded = server.finish()
     with contextlib.suppress(OSError):  # the process that started this one may have exited
         MemberDirectory(settings).remove_if_unused()
