@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
+from subprocess import PIPE
 from types import SimpleNamespace
 from typing import Any
 
@@ -32,10 +33,11 @@ from coordlib.node.process import spawning
 from coordlib.node.process.directory import MemberDirectory
 from coordlib.system import monotonic_ms
 from coordlib.testing.ports import free_endpoints, free_port
+from tests.support.cgroups import temporary_group
 from tests.support.clusters import OTHER_SECRET, SECRET, ThreeMembers, environment_of, member_of
 from tests.support.forking import in_child
 from tests.support.platforms import NEEDS_SHARED_PORTS, needs_linux
-from tests.support.programs import Program, has_ended, host_of, pause, until
+from tests.support.programs import PRELUDE, Program, has_ended, host_of, pause, until
 from tests.support.services import Shelf
 
 
@@ -99,6 +101,42 @@ def test_grants_survive_the_death_of_the_process_that_started_the_member(
             assert cluster.lock("theirs").acquire()
             assert host_of(tmp_path / "d") == pid
     until(lambda: has_ended(pid), seconds=4)
+
+
+STOP_ON_SIGTERM = """
+import signal
+signal.signal(signal.SIGTERM, lambda *_: cluster.close(wait=False))
+with cluster.lock(sys.argv[1]) as grant:
+    print("holding", flush=True)
+    sys.stdin.readline()
+    cluster.counter("finished").add(guard=grant)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_draining", [False, True])
+def test_the_member_leaves_with_its_own_service_and_another_service_keeps_its_lock(
+    environment: dict[str, str], tmp_path: Path, is_draining: bool
+) -> None:
+    with ExitStack() as stack:
+        try:
+            groups = [stack.enter_context(temporary_group("name=systemd")) for _ in range(2)]
+        except OSError as error:
+            pytest.skip(f"needs root to create a control group: {error}")
+        applications = []
+        for group in groups:
+            command = group.wrap(sys.executable, "-c", PRELUDE + STOP_ON_SIGTERM, group.path.name)
+            process = subprocess.Popen(command, env=os.environ | environment, stdin=PIPE, stdout=PIPE, text=True)
+            applications.append(stack.enter_context(process))
+            assert process.stdout is not None and process.stdout.readline() == "holding\n"
+        web, worker = groups
+        if is_draining:
+            worker.send_signal(signal.SIGTERM)
+        web.send_signal(signal.SIGTERM)
+        applications[0].communicate("\n")
+        until(lambda: not web.processes())
+        applications[1].communicate("\n")
+        assert [process.returncode for process in applications] == [0, 0]
 
 
 def test_the_member_runs_until_the_last_cluster_object_is_closed(environment: dict[str, str], tmp_path: Path) -> None:
