@@ -35,7 +35,7 @@ class MonitoredNode(Protocol):
     def is_alive(self) -> bool:
         """Return False if the node is closed, or has failed in a way that requires a process restart."""
 
-    def is_ready(self) -> bool:
+    def is_connected(self) -> bool:
         """Return True if every shard has a connected session. Start the node if necessary, but do not wait for it."""
 
     def run(self, operation: OpGen[T]) -> T:

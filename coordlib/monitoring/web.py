@@ -239,7 +239,7 @@ class _Site:
             # "client" is present if this process's client has answered, so it is this host's member that has not.
             reason = "the member does not answer" if "client" in status else "the node does not answer"
             return 503, reason
-        if not all(shard.get("leader") for shard in shards) or not self._node.is_ready():
+        if not all(shard.get("leader") for shard in shards) or not self._node.is_connected():
             return 503, "no contact with a leader"
         if not all(shard.get("is_current", True) for shard in shards):
             return 503, "the member is catching up"
@@ -270,7 +270,7 @@ class _Site:
 
     def overview(self, request: Request) -> Response:
         prefix = request.query_params.get("prefix", "")[:PREFIX_LENGTH_MAX]
-        self._node.is_ready()  # called only to start the node, in case this request is its first use
+        self._node.is_connected()  # called only to start the node, in case this request is its first use
         overview = take_overview(self._node.component(_observer), self._read_groups, prefix)
         return JSONResponse({**asdict(overview), "read_only": self._read_only}, headers=_HEADERS)
 

@@ -37,6 +37,11 @@ class Freshness:
         if len(self.marks) < MARKS_MAX:
             self.marks.append((index, sent_ms))
 
+    def is_current(self, index: int) -> bool:
+        """Return True if a member at log index `index` has everything that the leader had one keep-alive ago."""
+        leader_indexes = self.leader_indexes.copy()  # other threads than the node thread call this too
+        return bool(leader_indexes) and index >= leader_indexes[0]
+
     def note_copy_index(self, index: int) -> None:
         """Record that the copy includes everything up to log index `index`, and advance `fresh_ms`."""
         marks = self.marks
