@@ -102,6 +102,7 @@ conditions: $(DEV) ## Find the conditions in a module that no test depends on
 
 ## Real faults
 .PHONY: nemesis kill9 upgrade duplicates bank shop-faults database-crashes database-failovers overload powercuts
+.PHONY: memory-limits
 
 MINUTES ?= 3
 RIG := $(PY) -m tests.faults.rig
@@ -148,6 +149,9 @@ database-failovers: $(DEV) ## Fail over, switch over and restart replicated data
 
 overload: $(DEV) ## Overload a cluster tenfold, and check that another client keeps its lock
 	$(PY) -m tests.faults.overload $(ARGS)
+
+memory-limits: $(DEV) ## Fill the state of members that have little memory, and check that none is killed (needs root)
+	$(PY) -m tests.faults.memory_limits $(WITH_SHARDS) $(ARGS)
 
 CUTS ?= 1000
 powercuts: $(DEV) ## Simulate power cuts on a real file system (needs root)

@@ -296,9 +296,10 @@ class Overloaded(DefiniteError):
 
 class QuotaExceeded(DefiniteError):
     """
-    The request would exceed a cluster-wide limit or fill a disk. `limit` is the name of the limit, if it is known.
+    The request would exceed a cluster-wide limit, or fill a member's disk or memory.
 
-    Deletes and releases still work. An argument that is too large on its own raises `UsageError` instead.
+    `limit` is the name of the limit, if it is known. Deletes and releases still work. An argument that is too large on
+    its own raises `UsageError` instead.
     """
 
     code = "quota"

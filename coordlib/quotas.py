@@ -13,7 +13,16 @@ from typing import Final, TypeAlias
 
 from coordlib.errors import QuotaExceeded, UsageError
 
-__all__ = ["DISK_REMEDY", "REMEDIES", "Quotas", "exceeded", "too_large", "warnings_of", "with_current_commands"]
+__all__ = [
+    "DISK_REMEDY",
+    "MEMORY_LIMIT_NAME",
+    "REMEDIES",
+    "Quotas",
+    "exceeded",
+    "too_large",
+    "warnings_of",
+    "with_current_commands",
+]
 
 Quotas: TypeAlias = dict[str, tuple[int, int]]
 """Maps the name of each limit to its current usage and its maximum."""
@@ -24,7 +33,14 @@ WARNING_SHARE: Final = 0.8
 DISK_REMEDY: Final = "drop old events with `keep_events`, or free space on the volume of data_dir"
 """Advice for a member whose disk is filling up."""
 
+MEMORY_LIMIT_NAME: Final = "memory_room_bytes"
+"""The name of the quota for the state that fits into the memory of every member."""
+
 REMEDIES: Final = {
+    MEMORY_LIMIT_NAME: (
+        "delete keys (`coordlib maps list` shows the sizes), or raise the smallest memory limit among the members "
+        "(`coordlib doctor` names it)"
+    ),
     "state_size_bytes_max": "delete keys (`coordlib map ls` shows the sizes), counters or streams",
     "maps_max": "clear maps that are no longer needed (`coordlib map ls` shows them)",
     "counters_max": "set counters that are no longer needed to 0",

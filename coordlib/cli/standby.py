@@ -72,6 +72,12 @@ REPORT_SECONDS: Final = 30.0
 """The interval between the messages that explain a long wait."""
 
 
+class _LendingCluster(Cluster):
+    """A cluster object whose member imposes no memory limit on the cluster."""
+
+    _lends_member = True
+
+
 class StandbyMember:
     """
     This host's member, if the settings describe one, for as long as a command needs it.
@@ -97,7 +103,7 @@ class StandbyMember:
             keeper_settings: dict[str, Any] = self._settings | {"request_timeout": REQUEST_SECONDS}
             # If cluster objects on one host disagree on the member's settings, the newer one wins. Create the keeper
             # now, so that an application that starts later takes precedence over it.
-            self._keeper = Cluster(**keeper_settings)
+            self._keeper = _LendingCluster(**keeper_settings)
         except ConfigError as error:
             self._problem = error.message  # not fatal, because a client needs none of these settings
 
@@ -192,7 +198,7 @@ class StandbyMember:
             # It also limits the wait for a quorum, but the other hosts always get time to boot.
             timeout = min(max(BOOT_SECONDS, lock_timeout), START_SECONDS)
         self._settings.setdefault("start_timeout", timeout)
-        cluster = Cluster(**self._settings)
+        cluster = _LendingCluster(**self._settings)
         stack.callback(cluster.close, timeout=CLOSE_SECONDS)
         progress = _Progress()
 

@@ -373,6 +373,7 @@ class MemberSettings:
         group: The number of the shard's Raft group, on the wire and on disk. See `sharding.group_of`.
         log: The URL of an `EtcdAddress`, or "" if the members keep the log of commands themselves, using Raft.
         is_restart: True if the member has run before, so that it must rejoin its cluster instead of forming a new one.
+        is_lent: True if `coordlib locks run` starts the member, and needs it only while its command runs.
         runtime_dir: If the log is in etcd, the temporary directory that replaces `data_dir` as the member's
             `directory`. It is "" until `with_directory` fills it in.
     """
@@ -392,6 +393,7 @@ class MemberSettings:
     group: int = 0
     log: str = field(default="", repr=False)
     is_restart: bool = False
+    is_lent: bool = False
     runtime_dir: str = ""
 
     def __post_init__(self) -> None:

@@ -111,6 +111,7 @@ class Counters(Kind):
         maximum = self.context.limits.counters_max
         if added > 0 and len(self.table) + added > maximum:
             raise exceeded("counters_max", maximum, len(self.table) + added)
+        self.context.data_growth_bytes += size
         return size
 
     def change(self, changes: Mapping[bytes, int]) -> None:

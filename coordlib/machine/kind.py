@@ -80,6 +80,8 @@ class Context(Space):
             being applied.
         admit_events: Called with the size of new events, and raises an error if a disk has no room for them. It is None
             while a command is being applied.
+        data_growth_bytes: The bytes that the command would add to the applications' data. Each `Kind.growth` adds its
+            share, and leaves out coordlib's own records.
 
     For queries. These differ between members, so the result of a command must never depend on them:
         leader_clock: Returns the elapsed time that the leader would log now. It is None on other members.
@@ -130,6 +132,7 @@ class Context(Space):
         self.consequences: list[Consequence] = []
         self.pending_bytes = 0
         self.admit_events: Callable[[int], None] | None = None
+        self.data_growth_bytes = 0
         self.leader_clock: Callable[[], int] | None = None
         self.news: dict[object, list[bytes]] | None = None
         self.recent_changes = RecentChanges()

@@ -181,6 +181,12 @@ class Machine:
         return self._context.size_bytes + self.kind(Maps).histories.size_bytes
 
     @property
+    def data_size_bytes(self) -> int:
+        """The size of the state without the receipts of appends, which have their own bound and cannot be deleted."""
+        streams = self.kind(Streams)
+        return self._context.size_bytes - streams.receipts.size_bytes - streams.slots.size_bytes
+
+    @property
     def elapsed_ms(self) -> int:
         """The elapsed time of the last applied command, in ms. See `Context.now_ms`."""
         return self._context.now_ms
@@ -199,9 +205,11 @@ class Machine:
 
     def check(
         self, session: int, sequence: int, acknowledged: int, command: bytes, pending: int = 0, pending_bytes: int = 0
-    ) -> None:
+    ) -> int:
         """
         Validate a request before it is appended to the log, without changing the state.
+
+        Return the number of bytes that it would add to the applications' data, which is negative if it frees space.
 
         Passing the check does not guarantee success, because commands that are already in the log are applied first and
         may change the outcome.
@@ -238,12 +246,15 @@ class Machine:
             self.sessions.check(session, sequence, acknowledged, pending)
 
         # Run the command's own `before_append` check, if it has one.
-        if declared.check is not None:
-            context = self._context
-            context.session = session
-            context.pending_bytes = pending_bytes
-            context.admit_events = self.admit_events
-            declared.check(context.kinds[declared.kind], *args)
+        if declared.check is None:
+            return 0
+        context = self._context
+        context.session = session
+        context.pending_bytes = pending_bytes
+        context.admit_events = self.admit_events
+        context.data_growth_bytes = 0
+        declared.check(context.kinds[declared.kind], *args)
+        return context.data_growth_bytes
 
     def is_out_of_range(self, command: bytes) -> bool:
         """

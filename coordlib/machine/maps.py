@@ -458,6 +458,7 @@ class Maps(Kind):
         # One large map must not fill the whole state, or every other map would be unable to grow.
         if total_bytes > 0 and largest_bytes > limits.reserve_size_bytes:
             self._check_room_for_others(largest_bytes, total_bytes)
+        self.context.data_growth_bytes += total_bytes
         return total_bytes
 
     def _check_room_for_others(self, map_size_bytes: int, growth_bytes: int) -> None:

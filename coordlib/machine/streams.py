@@ -295,7 +295,9 @@ class Streams(Kind):
                 sizes = [overhead + len(type) + len(data) + len(metadata) for _id, type, data, metadata in events]
                 admit_events(sum(sizes))
             if name not in self.streams:
-                size += ENTRY_OVERHEAD_BYTES + len(name) + _STREAM_RECORD_BYTES
+                stream_bytes = ENTRY_OVERHEAD_BYTES + len(name) + _STREAM_RECORD_BYTES
+                size += stream_bytes
+                self.context.data_growth_bytes += stream_bytes
             if appends:
                 size += self._growth_of_receipts(name, events, appends)
         return size

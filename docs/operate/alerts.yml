@@ -83,6 +83,7 @@ groups:
           summary: "{{ $labels.instance }} cannot repair its damaged events."
           runbook_url: docs/operate/incidents.md#events-are-damaged
 
+      # The limits include memory_room_bytes, the room for the state in the memory of the smallest member.
       - alert: CoordlibLimitNearlyReached
         expr: max by (job, limit) (coordlib_quota_used / coordlib_quota_limit) > 0.8
         for: 5m

@@ -10,8 +10,9 @@ from typing import Final
 
 from coordlib.cli.doctor.findings import FAIL, OK, WARN, Finding
 from coordlib.monitoring.comparison import StateComparison
-from coordlib.monitoring.health import Survey, by_shard, headline_of, problems_of
+from coordlib.monitoring.health import Survey, by_shard, format_size, headline_of, problems_of
 from coordlib.monitoring.observer import MonitoringClient
+from coordlib.quotas import MEMORY_LIMIT_NAME, WARNING_SHARE
 
 STATES_NOT_COMPARED: Final = Finding(FAIL, "state: not compared, because no member was reached")
 
@@ -37,7 +38,24 @@ def check_cluster(surveys: list[Survey], node: str | None = None) -> list[Findin
     findings = [Finding(level, f"cluster: {headline_of(surveys)}")]
     findings += [Finding(FAIL, f"cluster: {text}") for text in problems]
     findings += [Finding(WARN, f"cluster: {text}") for text in warnings]
-    return findings
+    return findings + _check_memory(surveys)
+
+
+def _check_memory(surveys: list[Survey]) -> list[Finding]:
+    """Report how much of the room in the members' memory the fullest shard uses, and which member limits it."""
+    statuses = [survey.newest for survey in surveys if MEMORY_LIMIT_NAME in survey.newest.get("quotas", {})]
+    if not statuses:
+        return []
+    fullest = max(statuses, key=lambda status: status["quotas"][MEMORY_LIMIT_NAME][0])
+    used_bytes, room_bytes = fullest["quotas"][MEMORY_LIMIT_NAME]
+    limits = {name: entry["memory_limit_bytes"] for name, entry in fullest["members"].items()}
+    limit_bytes, name = min((limit, name) for name, limit in limits.items() if limit)
+    text = (
+        f"memory: {name} has the smallest limit, {format_size(limit_bytes)}, which leaves room for "
+        f"{format_size(room_bytes)} of state{' in each shard' if len(surveys) > 1 else ''}. "
+        f"{format_size(used_bytes)} is in use"
+    )
+    return [Finding(WARN if used_bytes > WARNING_SHARE * room_bytes else OK, text)]
 
 
 def _older_members(survey: Survey) -> list[str]:

@@ -74,6 +74,7 @@ class EtcdDriver(ServerDriver):
             wall_offset_ms=self._wall_offset_ms,
             clock=self.clock,
             now=self.clock(),
+            memory_limit=self._memory_limit,
         )
         self._serve(kernel, kernel.run_id)
         text = f"node started at {endpoint}, with the log {self._address}"

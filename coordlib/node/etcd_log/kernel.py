@@ -64,6 +64,7 @@ class EtcdKernel(MemberKernel):
         wall_offset_ms: Callable[[], int],
         clock: Callable[[], int],
         now: int,
+        memory_limit: Callable[[], int] = int,
         limits: Limits | None = None,
         on_applied: AppliedListener | None = None,
     ) -> None:
@@ -91,6 +92,7 @@ class EtcdKernel(MemberKernel):
             clock=clock,
             now=now,
             group=settings.group,
+            memory_limit=memory_limit,
             on_applied=on_applied,
         )
 

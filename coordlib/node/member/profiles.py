@@ -7,7 +7,8 @@ within a transaction. The leader checks each command against them before appendi
 feature that this member has.
 
 A profile also has the two values by which `leadership` chooses a leader: the member's configured priority, and
-whether it is fit. A member is unfit while it is closing, or while its thread keeps stalling.
+whether it is fit. A member is unfit while it is closing, or while its thread keeps stalling. Finally, it has the
+member's memory limit, for `memory`.
 
 Invariant: the leader never appends a command that would stop a connected member, or that would stop enough known
 members to lose the quorum. This module performs no I/O.
@@ -29,6 +30,13 @@ __all__ = ["Profiles", "rank"]
 _UNKNOWN: Final = Profile(priority=1, is_fit=True, features=())
 """The profile that is assumed for a peer that has not sent one. Its priority is the default of the setting."""
 
+_MEMORY_LIMIT: Final = 3
+"""
+The `Feature.sort` of the entry whose number is the member's memory limit in MiB.
+
+The limit travels among the features because version 0.6 ignores an unknown feature, but rejects an unknown field.
+"""
+
 
 def rank(profile: Profile) -> tuple[bool, bool, int]:
     """
@@ -41,23 +49,49 @@ def rank(profile: Profile) -> tuple[bool, bool, int]:
 
 
 class Profiles:
-    """The supported features, priority and fitness to lead of this member and of each of its peers."""
+    """
+    The supported features, priority, fitness to lead and memory limit of this member and of each of its peers.
+
+    Attributes:
+        memory_limits: The limit in bytes of each member that imposes one, including this member. A peer's limit is kept
+            while the peer is down or restarting, because it will have to load the state when it returns.
+    """
 
     def __init__(self, peers: Peers, out: Actions, priority: int) -> None:
-        self.own = Profile(priority, is_fit=True, features=tuple(sorted(known_features())))
+        self._features = known_features()
+        self.own = Profile(priority, is_fit=True, features=tuple(sorted(self._features)))
         peers.profile = self.own  # `Peers` sends it on every new connection
+        self.memory_limits: dict[str, int] = {}
         self._peers = peers
         self._out = out
         self._received: dict[str, Profile] = {}
         self._lacking: dict[str, frozenset[Feature]] = {}  # the features that each older peer lacks
 
     def set_fit(self, is_fit: bool) -> None:
-        """Set this member's fitness to lead, and notify all peers if it has changed."""
-        if is_fit != self.own.is_fit:
-            self.own = self.own._replace(is_fit=is_fit)
-            self._peers.profile = self.own
+        """Set this member's fitness to lead."""
+        self._publish(self.own._replace(is_fit=is_fit))
+
+    def set_memory_limit(self, limit_bytes: int) -> None:
+        """Set this member's memory limit. With 0, it imposes none."""
+        features = sorted(self._features)
+        if limit_bytes:
+            features.append(Feature(_MEMORY_LIMIT, limit_bytes >> 20))
+        self._publish(self.own._replace(features=tuple(features)))
+        self._note_memory_limit(self._peers.membership.node_id, self.own)
+
+    def _publish(self, profile: Profile) -> None:
+        """Make `profile` this member's own, and notify all peers if it has changed."""
+        if profile != self.own:
+            self.own = profile
+            self._peers.profile = profile
             for name in self._peers.known:
                 self.send_to(name)
+
+    def _note_memory_limit(self, name: str, profile: Profile) -> None:
+        self.memory_limits.pop(name, None)
+        for feature in profile.features:
+            if feature.sort == _MEMORY_LIMIT:
+                self.memory_limits[name] = feature.number << 20
 
     def send_to(self, name: str) -> None:
         """Send this member's profile to the peer `name`."""
@@ -68,15 +102,21 @@ class Profiles:
         return self._received.get(name, _UNKNOWN)
 
     def forget(self, name: str) -> None:
-        """Discard the profile of a peer that has been removed, or has restarted and may now run a different version."""
+        """Discard the profile of a peer that has restarted, and may now run a different version."""
         self._received.pop(name, None)
         self._lacking.pop(name, None)
+
+    def remove(self, name: str) -> None:
+        """Discard everything about a peer that has been removed or replaced."""
+        self.forget(name)
+        self.memory_limits.pop(name, None)
 
     def receive(self, name: str, profile: Profile) -> None:
         """Store the profile received from the peer `name`."""
         self.forget(name)
         self._received[name] = profile
-        lacking = frozenset(self.own.features).difference(profile.features)
+        self._note_memory_limit(name, profile)
+        lacking = self._features.difference(profile.features)
         if lacking:
             self._lacking[name] = lacking
 
@@ -126,4 +166,9 @@ class Profiles:
     def status(self, name: str) -> dict[str, object]:
         """Return the profile fields that `stats()` shows for the member `name`."""
         profile = self.own if name == self._peers.membership.node_id else self.of(name)
-        return {"priority": profile.priority, "is_fit": profile.is_fit, "is_older": name in self._lacking}
+        return {
+            "priority": profile.priority,
+            "is_fit": profile.is_fit,
+            "is_older": name in self._lacking,
+            "memory_limit_bytes": self.memory_limits.get(name, 0),
+        }

@@ -59,9 +59,9 @@ class MemberVersion:
         values.update(values.pop("tuning"))
         values["code"] = _code_digest()
         values["network"] = system.identify_network()
-        # The secrets are represented by `key_ids` instead. `is_restart` differs from one start to the next, and the two
+        # The secrets are represented by `key_ids` instead. The two flags differ from one start to the next, and the two
         # paths only say where this directory is.
-        for name in ("secrets", "is_restart", "data_dir", "runtime_dir", *_CLIENT_ONLY_SETTINGS):
+        for name in ("secrets", "is_restart", "is_lent", "data_dir", "runtime_dir", *_CLIENT_ONLY_SETTINGS):
             del values[name]
         keys = ClusterKeys.from_secrets(settings.secrets, settings.cluster)
         key_ids = [key_id.hex() for key_id in keys.epoch_ids]

@@ -72,6 +72,25 @@ def test_coordination_works_while_every_quota_is_full_and_deletes_make_room(clus
     online["new"] = bytes(19_000)
 
 
+def test_coordination_works_while_the_memory_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coordlib.system.cgroups.memory_limit_bytes", lambda: 64 << 20)
+    monkeypatch.setattr("coordlib.node.member.memory.ROOM_BYTES_MIN", 10_000)
+    with coordlib.local() as cluster:
+        cache = cluster.map("cache")
+        fill("has a memory limit of 64 MiB", lambda name: cache.put(name, 1))
+        with pytest.raises(coordlib.TransactionAborted, match="memory limit"), cluster.transaction():
+            cache["a new key"] = bytes(200)
+        with cluster.transaction():
+            cache["0"] += 1
+        assert cluster.once_per("report", 60)
+        with cluster.lock("lock"), cluster.election("leader"):
+            assert cluster.group("workers").join()
+            assert cluster.ids().mint()
+        assert any("% of memory_room_bytes" in text for text in Survey("", {"": cluster.stats()}).problems())
+        cache.clear()
+        cache["a new key"] = bytes(200)
+
+
 def test_a_refused_write_and_a_refused_transaction_name_the_current_command(cluster: coordlib.Cluster) -> None:
     fill("maps_max.*`coordlib maps list`", lambda name: cluster.map(name).put("key", 1))
     with pytest.raises(coordlib.TransactionAborted, match="`coordlib maps list`"), cluster.transaction():

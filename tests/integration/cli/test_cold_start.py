@@ -151,6 +151,18 @@ def test_a_host_that_finds_a_quorum_adds_its_member_and_leaves_unless_that_is_ne
         cli_members.start(["b"])
 
 
+@pytest.mark.slow
+def test_a_lent_member_imposes_no_memory_limit(hosts: Hosts, cli: CommandLine, cli_members: Members) -> None:
+    cli.use(cli_members)
+    cli_members.close("c")
+    cluster = cli_members.clusters["a"]
+    assert cluster.stats()["members"]["c"]["memory_limit_bytes"]
+    wait_for_command(hosts.run("c", "migrations"))
+    until(lambda: not cluster.stats()["members"]["c"]["memory_limit_bytes"])
+    until(lambda: cluster.stats()["members"]["c"]["is_up"])
+    assert "ok   memory: a has the smallest limit" in cli("doctor")
+
+
 def test_a_running_member_is_neither_replaced_nor_waited_for(
     hosts: Hosts, cli: CommandLine, solo: Members, tmp_path: Path
 ) -> None:

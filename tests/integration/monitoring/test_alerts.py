@@ -48,6 +48,8 @@ SERIES = [
     ("coordlib_events_damaged_files{}", "0", "1", "EventsDamaged"),
     ('coordlib_quota_limit{limit="maps_max"}', "100", "", ""),
     ('coordlib_quota_used{limit="maps_max"}', "80", "81", "LimitNearlyReached"),
+    ('coordlib_quota_limit{limit="memory_room_bytes"}', "8e6", "", ""),
+    ('coordlib_quota_used{limit="memory_room_bytes"}', "6e6", "7e6", "LimitNearlyReached"),
     ("coordlib_transactions_pending_oldest_seconds{}", "2", "0+60", "TransactionUnfinished"),
     ("coordlib_in_doubt_oldest_seconds{}", "5", "0+60", "BranchInDoubt"),
     ("coordlib_transactions_heuristic{}", "0", "1", "BranchEndedByHand"),
