@@ -13,10 +13,12 @@ class Contents:
     """The keys and states of one eventual map. Only `Replica` modifies them, but any thread may read them."""
 
     __slots__ = (
+        "_listed_peak",
         "count",
         "deleted_bytes",
         "entries",
         "id",
+        "listed_keys",
         "live_bytes",
         "strategy",
         "timer_times_ms",
@@ -30,6 +32,10 @@ class Contents:
         # Maps each key to its state and the number of its last change.
         self.entries: dict[bytes, tuple[bytes, int]] = {}
         self.count = 0  # live keys
+        # The live keys, so that a listing need not examine the tombstones. A key is added before its entry changes and
+        # removed afterwards, so a reader never misses a live key, but must still check each one with `live`.
+        self.listed_keys: set[bytes] = set()
+        self._listed_peak = 0  # the largest size of `listed_keys` since it was last compacted
         self.live_bytes = 0
         self.deleted_bytes = 0
         # For each key that has a timer in `Replica._timers`, the time of the valid one. Its other timers are ignored.
@@ -44,3 +50,12 @@ class Contents:
             return None
         state, _ = entry
         return state if self.strategy.is_live(state) else None
+
+    def unlist(self, key: bytes) -> None:
+        """Remove `key` from `listed_keys`."""
+        self._listed_peak = max(self._listed_peak, len(self.listed_keys))
+        self.listed_keys.discard(key)
+        # A set keeps its size in memory after removals, and reading it takes time for each empty slot. A copy has few.
+        if len(self.listed_keys) < self._listed_peak // 4:
+            self.listed_keys = self.listed_keys.copy()
+            self._listed_peak = len(self.listed_keys)

@@ -517,9 +517,12 @@ class Replica:
         if new != old:
             for watcher in contents.watchers:
                 watcher.changed(key, old)
+        contents.listed_keys.add(key)
         contents.entries[key] = new, number
         was_live = self._subtract_from_totals(contents, key, old) if old else False
         is_live = self._add_to_totals(contents, key, new, self.log.last)
+        if not is_live:
+            contents.unlist(key)
         if is_live and not was_live:
             contents.count += 1
         elif was_live and not is_live:
@@ -559,7 +562,7 @@ class Replica:
     # -- repair after a signal -------------------------------------------------------------------------------
 
     # A signal handler can interrupt a write at any point, and can raise or write in turn. So the maps' `entries` are
-    # the only source of truth. The log, the timers and the totals are *indexes*, which are rebuilt afterwards.
+    # the only source of truth. The log, timers, totals and listed keys are *indexes*, which are rebuilt afterwards.
 
     def repair_interrupted_write(self) -> None:
         """
@@ -574,7 +577,7 @@ class Replica:
 
     def _rebuild_despite_signals(self) -> None:
         """
-        Rebuild the log, timers and totals after an interrupted write.
+        Rebuild the indexes after an interrupted write.
 
         The entries need no repair, because one assignment replaces an entry: each key has either its old state or its
         new one.
@@ -594,7 +597,6 @@ class Replica:
         rows.sort()
         old_last = self.log.last
         self._clear_indexes()
-        counts = dict.fromkeys(self.maps, 0)
         for old_number, id, key in rows:
             contents = self.maps[id]
             state, _ = contents.entries[key]
@@ -602,18 +604,16 @@ class Replica:
             number = self.log.append(id, key)
             contents.entries[key] = state, number
             is_live = self._add_to_totals(contents, key, state, old_last)
-            if not is_live:
-                continue
-            counts[id] += 1
-            if self._is_expired_else_set_timer(contents, key, state, number):
+            if is_live and self._is_expired_else_set_timer(contents, key, state, number):
                 # The value has already expired. A timer for time 0 makes the next call of `expire` remove it.
                 contents.timer_times_ms[key] = 0
                 heapq.heappush(self._timers, (0, id, key, number))
         last = max(self.log.last, old_last)
         self.written = last  # the interrupted write may not have recorded its own number
         self.log.last = last
-        for id, count in counts.items():
-            self.maps[id].count = count
+        for contents in self.maps.values():
+            contents.listed_keys = set(filter(contents.live, contents.entries))
+            contents.count = len(contents.listed_keys)
 
     def _clear_indexes(self) -> None:
         # Python can run a signal handler during any call. So make the calls first, and then only assign.

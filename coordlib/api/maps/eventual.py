@@ -139,7 +139,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         """Return the live keys in a range with their states, in key order."""
         (start, stop), limit = encode_range(**wanted)
         _, contents = self._loader.open()
-        keys = sorted(key for key in contents.entries.copy() if start <= key and (stop is None or key < stop))
+        keys = sorted(key for key in contents.listed_keys.copy() if start <= key and (stop is None or key < stop))
         states = ((key, contents.live(key)) for key in keys)
         live_states = ((decode_key(key), state) for key, state in states if state is not None)
         return islice(live_states, limit)

@@ -85,7 +85,7 @@ class _ReplicaWatchBase(WatchBase[K, V]):
         with replica.lock:
             self._attach(replica, contents)
             if not is_downloaded:
-                for key in filter(contents.live, contents.entries):
+                for key in filter(contents.live, sorted(contents.listed_keys)):
                     self._watcher.changed(key, old=b"")  # as if the key had just been created
 
     def _wait_for_download(self, replica: Replica, contents: Contents) -> bool:

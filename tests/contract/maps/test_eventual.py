@@ -9,6 +9,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -16,6 +17,7 @@ import coordlib
 import coordlib.types
 from coordlib import ABSENT
 from coordlib.errors import CommitTimeout, FatalError, ForkedError, KeyMissing, StartError, UsageError
+from coordlib.eventual.contents import Contents
 from coordlib.node.client.driver import ClientDriver
 from coordlib.testing import Simulation
 from tests.support.clusters import client_of, single_member
@@ -57,6 +59,16 @@ def test_an_eventual_map_is_a_mapping(cluster: coordlib.Cluster) -> None:
     assert list(online) == ["eve"] and online.setdefault("eve", 4) == 3
     online.clear()
     assert not online
+
+
+@pytest.mark.parametrize("listing", ["__iter__", "keys", "values", "items", "snapshot", "clear"])
+def test_a_listing_does_not_examine_deleted_keys(cluster: coordlib.Cluster, listing: str) -> None:
+    online = eventual(cluster)
+    online.update(ada=1, bob=2, eve=3)
+    del online["ada"], online["eve"]
+    with patch.object(Contents, "live", autospec=True, side_effect=Contents.live) as live:
+        getattr(online, listing)()
+    assert live.call_count == 1
 
 
 def test_popping_a_missing_key_without_a_default_raises(cluster: coordlib.Cluster) -> None:

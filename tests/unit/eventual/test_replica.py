@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import sys
 from functools import partial
 from typing import Any
 
@@ -170,6 +171,7 @@ def test_replicas_converge_after_random_writes_and_exchanges_with_skewed_clocks(
     for replica in replicas:
         assert contents(replica) == first
         assert all(map.count == sum(map.live(key) is not None for key in map.entries) for map in replica.maps.values())
+        assert all(map.listed_keys == set(filter(map.live, map.entries)) for map in replica.maps.values())
 
 
 # -- clocks --------------------------------------------------------------------------------------------------
@@ -331,6 +333,7 @@ def test_a_signal_handler_does_no_harm_wherever_it_interrupts_a_write(raises: bo
         assert values(replica)[b"a"] in ((b"old", b"new") if raises and was_interrupted else (b"new",))
         assert (b"c" in values(replica)) == (was_interrupted and not raises)
         assert replica.open("presence", "last-writer-wins").count == len(values(replica))
+        assert replica.open("presence", "last-writer-wins").listed_keys == values(replica).keys()
         other = new_replica(2)
         pull(other, replica)
         assert contents(other) == contents(replica)
@@ -362,6 +365,44 @@ def test_an_overdue_key_still_expires_after_a_signal_handler_repairs_an_interrup
         replica.expire()
         assert values(replica).keys() == {b"a"}
     assert line > 20
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_reader_can_list_every_live_key_at_any_point_of_a_write(is_deleted: bool) -> None:
+    line, was_interrupted = 0, True
+    while was_interrupted:
+        line += 1
+        replica = new_replica()
+        for key in range(8):
+            put(replica, b"%d" % key, b"old")
+        for key in range(6):  # the next deletion compacts the listed keys
+            delete(replica, b"%d" % key)
+
+        def read(replica: Replica = replica) -> None:
+            assert replica.open("presence", "last-writer-wins").listed_keys >= values(replica).keys()
+
+        write = partial(delete, replica, b"6") if is_deleted else partial(put, replica, b"new", b"new")
+        was_interrupted = interrupted(write, line, read)
+    assert line > 20
+
+
+@pytest.mark.parametrize("expires", [False, True])
+def test_the_listed_keys_shrink_when_most_keys_are_deleted_or_expire(expires: bool) -> None:
+    clock = Clock()
+    replica = new_replica(1, clock)
+    put(replica, b"stays", b"1")
+    keys = [b"%d" % number for number in range(2000)]
+    for key in keys:
+        put(replica, key, b"1", ttl_ms=10)
+    clock.now += 10 * expires
+    for key in keys:
+        if expires:
+            replica.expire()
+        else:
+            delete(replica, key)
+    listed_keys = replica.open("presence", "last-writer-wins").listed_keys
+    assert listed_keys == {b"stays"}
+    assert sys.getsizeof(listed_keys) < 1000
 
 
 def test_repeatedly_adding_and_removing_a_key_does_not_leak_memory() -> None:
