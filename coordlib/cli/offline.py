@@ -38,6 +38,7 @@ __all__ = [
     "add_member_options",
     "check_owner",
     "events_limit",
+    "format_time",
     "load_settings",
     "print_next_steps",
     "query_statuses",
@@ -106,7 +107,7 @@ class Survivor:
         lost = sorted(names - self.alive.keys() - {node})
         return (
             f"{len(lost)} of {len(names)} members are missing: {', '.join(lost)}. The log of {node} ends with "
-            f"entry {end.index} of term {end.term}, at {_format_time(self.machine.date_ms)}."
+            f"entry {end.index} of term {end.term}, at {format_time(self.machine.date_ms)}."
         )
 
 
@@ -195,5 +196,5 @@ def print_next_steps(values: dict[str, Any], machine: Machine) -> None:
     show("3. Restart all applications. If they use transactions, check their logs for branches that are in doubt.")
 
 
-def _format_time(unix_ms: int) -> str:
+def format_time(unix_ms: int) -> str:
     return datetime.fromtimestamp(unix_ms / 1000, UTC).isoformat(timespec="seconds")

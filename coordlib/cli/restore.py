@@ -9,13 +9,16 @@ from __future__ import annotations
 
 import argparse
 import os
+from collections.abc import Iterable
 
+from coordlib import cbor
 from coordlib.cli.files import STDIN, names_descriptor, reporting_file_errors
 from coordlib.cli.offline import (
     NOT_BEFORE_HELP,
     add_member_options,
     check_owner,
     events_limit,
+    format_time,
     load_settings,
     print_next_steps,
     query_statuses,
@@ -26,9 +29,10 @@ from coordlib.cli.output import show
 from coordlib.cli.settings import stored_cluster
 from coordlib.errors import UsageError
 from coordlib.node.loop import wall_ms
-from coordlib.node.process.restore import restore
+from coordlib.node.process.restore import BackupHeader, restore
 from coordlib.storage.backups import read_backup
 from coordlib.system import fork, ownership
+from coordlib.wire.messages import Piece
 
 __all__ = ["add_arguments", "run"]
 
@@ -51,9 +55,9 @@ def run(arguments: argparse.Namespace) -> int:
     pieces = read_backup(source, _spool_directory(settings.get("data_dir")))
     if not arguments.original_is_stopped:
         raise UsageError(
-            f"{name} is intact; nothing was restored yet. All writes after this backup will be lost. If the "
-            "original cluster still runs, both will grant the same locks. Stop its members and applications for good, "
-            "then repeat this with --original-is-stopped"
+            f"{name} is intact. {_describe(pieces)}. Nothing was restored yet. All writes after this backup will be "
+            "lost. If the original cluster still runs, both will grant the same locks. Stop its members and "
+            "applications for good, then repeat this with --original-is-stopped"
         )
     if settings.get("log"):  # the URL of etcd
         with stored_cluster(settings["log"], settings["cluster"], settings.get("secret")) as etcd_store:
@@ -79,6 +83,28 @@ def run(arguments: argparse.Namespace) -> int:
     show(f"restored {name} into {settings['data_dir']}")
     print_next_steps(settings, restored_state)
     return 0
+
+
+def _describe(pieces: Iterable[bytes]) -> str:
+    """Describe a backup's date and contents. Keys are not counted, because that would load the state into memory."""
+    date_ms = 0
+    state_bytes = 0
+    event_count = 0
+    eventual_bytes = 0
+    for kind, *fields in map(cbor.decode, pieces):
+        if kind == Piece.HEADER:  # each shard has one
+            date_ms = max(date_ms, BackupHeader(kind, *fields).date_ms)
+        elif kind == Piece.STATE:
+            state_bytes += len(fields[0])
+        elif kind == Piece.EVENTS:
+            _position, events = fields
+            event_count += len(events)
+        elif kind == Piece.EVENTUAL:
+            eventual_bytes += sum(len(key) + len(state) for _id, key, state in fields[0])
+    return (
+        f"Its last log entry is from {format_time(date_ms)}, and it holds {state_bytes:,} bytes of replicated state, "
+        f"{event_count:,} events and {eventual_bytes:,} bytes of eventual maps"
+    )
 
 
 def _spool_directory(data_dir: str | None) -> str | None:

@@ -134,14 +134,11 @@ class Pods(ExitStack):
         """Run the shell commands from the section `title` of docs/operate/backups.md, simulating `kubectl`."""
         page = (ROOT / "docs/operate/backups.md").read_text(encoding="utf-8")
         script = page.split(f"### {title}\n")[1].split("```sh\n")[1].split("```")[0]
-        for line in script.replace(" && ", "\n").splitlines():
+        for line in script.splitlines():
             match shlex.split(line):
                 case ["kubectl", "exec", "-i", pod, "--", *command, "<", name]:
                     with open(self.directory / name, "rb") as file:
                         self._execute(pod, command, stdin=file)
-                case ["kubectl", "exec", pod, "--", *command, ">", name]:
-                    with open(self.directory / name, "wb") as file:
-                        self._execute(pod, command, stdout=file)
                 case ["kubectl", "exec", pod, "--", *command]:
                     self._execute(pod, command)
                 case ["kubectl", "scale", "statefulset", "shop", "--replicas=0"]:
@@ -158,8 +155,6 @@ class Pods(ExitStack):
                     self.await_probe("readyz", "shop-0")
                 case ["kubectl", "wait" | "apply", *_] | ["kubectl", "delete", "pod", "restore"]:
                     pass  # containers are created on demand here
-                case ["mv", old, new]:
-                    (self.directory / old).rename(self.directory / new)
                 case _:
                     raise AssertionError(f"unknown command: {line}")
 

@@ -211,7 +211,8 @@ def test_the_recipes_for_a_backup_a_lost_volume_and_a_restore_work(pods: Pods) -
     pods.start(*MEMBERS)
     pods.await_probe("readyz", *MEMBERS)
     output("maps put stock apples 3")
-    pods.follow_recipe("Back up a StatefulSet")
+    with open(pods.directory / "FILE", "wb") as file:  # the name in the recipe for a restore
+        assert pods.run("shop-0", "-m", "coordlib", "backup", "-", stdout=file).wait(120) == 0
     output("maps put stock apples 4")
     pods.crash("shop-2")
     for recipe, apples in (("Replace a lost volume", "4"), ("Restore a StatefulSet", "3")):

@@ -43,7 +43,7 @@ class Admin:
 
     They are available as `cluster.admin`, on both members and clients::
 
-        cluster.admin.backup("shop.backup")
+        cluster.admin.backup("before-upgrade.backup")
         cluster.admin.members.add("n4", "tcp://10.0.0.4:7400")
 
     .. versionadded:: 0.2

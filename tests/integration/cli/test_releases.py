@@ -7,6 +7,7 @@ Check that this version can read data written by every release.
 
 from __future__ import annotations
 
+import re
 import tarfile
 import tempfile
 from datetime import UTC, datetime
@@ -80,6 +81,13 @@ def test_the_backup_is_restored(release: Path, cli: CommandLine, tmp_path: Path)
     cli(f"restore {release / 'backup'} --original-is-stopped --timeout 0.1")
     with members.make("a") as cluster:
         _check(cluster)
+
+
+@each_release
+def test_checking_the_backup_shows_its_date_and_contents(release: Path, cli: CommandLine, tmp_path: Path) -> None:
+    cli.use(Members(["a"], tmp_path), "a")
+    message = cli.refusal(f"restore {release / 'backup'}")
+    assert re.search(r"from 20\d\d-.* holds [1-9][\d,]+ bytes of replicated state, 3 events and [1-9]", message)
 
 
 def _write_release(release: Path) -> None:
