@@ -328,7 +328,8 @@ class Replica:
         Finish a resync by deleting the live keys that the peer did not send and that were written before `before_ms`.
 
         A replica resyncs if it was out of touch for so long that it may have missed a deletion whose tombstone has
-        since been forgotten. It merges everything that a peer has, and then calls this method.
+        since been forgotten. It merges everything that a peer has, and then calls this method. A key that was written
+        again after its deletion is merged like any other, so its old contents can come back.
 
         Args:
             up_to: The last change number before the resync. Every key that the peer sent has a higher number by now.

@@ -300,7 +300,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         return strategy
 
     def delete(self, key: K) -> bool:
-        """Remove `key` and return True if it existed."""
+        """Remove `key` and return True if it existed. If it has not reached this process yet, nothing is removed."""
         return self._pop_state(key) is not None
 
     def _pop_state(self, key: K) -> bytes | None:
