@@ -131,7 +131,9 @@ class Host:
         for cgroup in self._cgroups:
             cgroup.mkdir(parents=True, exist_ok=True)
             script += f"echo $$ > '{cgroup}/cgroup.procs' && "
-        command = ["setpriv", "--pdeathsig", "KILL", "sh", "-c", script + 'exec "$@"', "sh"]
+        # A host would outlive systemd-nspawn, but not a PID namespace that disappears when this process is killed.
+        command = ["setpriv", "--pdeathsig", "KILL", "unshare", "--pid", "--mount-proc", "--kill-child"]
+        command += ["sh", "-c", script + 'exec "$@"', "sh"]
         command += ["systemd-nspawn", "--boot", f"--directory={self.root}", f"--machine={self.name}"]
         command += ["--register=no", "--keep-unit", "--link-journal=no", "--resolv-conf=off", "--console=passive"]
         command += [f"--network-namespace-path=/run/netns/{self._namespace}"]
@@ -152,7 +154,7 @@ class Host:
     def _init(self) -> psutil.Process | None:
         if self._nspawn is None or self._nspawn.poll() is not None:
             return None
-        children = psutil.Process(self._nspawn.pid).children()
+        children = psutil.Process(self._nspawn.pid).children(recursive=True)
         return next((child for child in children if child.name() == "systemd"), None)
 
     def reboot(self) -> None:
