@@ -102,7 +102,7 @@ conditions: $(DEV) ## Find the conditions in a module that no test depends on
 
 ## Real faults
 .PHONY: nemesis kill9 upgrade duplicates bank shop-faults database-crashes database-failovers overload powercuts
-.PHONY: memory-limits
+.PHONY: memory-limits systemd
 
 MINUTES ?= 3
 RIG := $(PY) -m tests.faults.rig
@@ -156,6 +156,10 @@ memory-limits: $(DEV) ## Fill the state of members that have little memory, and 
 CUTS ?= 1000
 powercuts: $(DEV) ## Simulate power cuts on a real file system (needs root)
 	$(PY) -m tests.faults.powercuts --cuts $(CUTS)
+
+# To run only some scenarios, name them, as in ARGS="timer reboot".
+systemd: $(DEV) ## Run the deployment guide's units under a real systemd on three hosts (needs root on Debian)
+	$(PY) -m tests.faults.systemd $(ARGS)
 
 ## Compatibility
 .PHONY: servers versions orm-suites orm-suites-sqlalchemy orm-suites-django
