@@ -67,7 +67,7 @@ class LimitedHost:
         until(lambda: not self.group.processes())
 
 
-def _fill(documents: coordlib.ReplicatedMap[int, bytes], value_bytes: int) -> int:
+def _fill(documents: coordlib.Map[int, bytes], value_bytes: int) -> int:
     """Write new keys until the cluster refuses them for lack of memory, and return the size of a shard's room."""
     batch_size = max(1, BATCH_BYTES // (value_bytes + 160))
     first = 0

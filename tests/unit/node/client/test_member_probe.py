@@ -9,6 +9,7 @@ import pytest
 
 from coordlib import cbor
 from coordlib.config.model import Timing, Tuning
+from coordlib.eventual.clock import HybridClock
 from coordlib.eventual.replica import Replica
 from coordlib.node.client.kernel import ClientKernel
 from coordlib.node.client.member_probe import MemberProbe
@@ -26,7 +27,7 @@ class ProbedMember:
             name="client",
             timing=Timing(),
             tuning=Tuning(),
-            replica=Replica(bytes(8), int, nullcontext(), size_bytes_max=1000),
+            replica=Replica(1, HybridClock(int, 0), nullcontext(), size_bytes_max=1000),
             random_bytes=os.urandom,
             now=0,
         )
