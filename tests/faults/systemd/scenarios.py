@@ -39,12 +39,13 @@ def documented_unit(a: Host, b: Host, c: Host) -> None:
 
 def default_kill_mode(a: Host, b: Host, c: Host) -> None:
     with _worker_beside_shop(a, "control-group"):
+        member = a.member_pid()
         _restart(a, "shop")
         _assert_no_trouble(a)
         assert "Deactivated successfully" in a.journal("shop")
         assert_serving(a, b, c)
-        _await_member(a, "worker")
         _outlast_session(a)
+        assert a.member_pid() != member, "the member survived the restart of its unit"
     _await_member(a, "shop")
     _assert_no_trouble(a, b, c)
 
