@@ -10,7 +10,8 @@ from __future__ import annotations
 from typing import Any, Final
 
 from coordlib.node.client.kernel import ClientKernel
-from coordlib.node.timers import Timer
+from coordlib.node.flag import Flag
+from coordlib.node.timers import NEVER, Timer
 
 __all__ = ["ANSWER_MS", "MemberProbe"]
 
@@ -18,7 +19,15 @@ ANSWER_MS: Final = 1000
 """How long a member may take to report its status."""
 
 RETRY_MS: Final = 100
-"""The interval between two checks while the member is not ready."""
+"""The interval between two queries while the member is catching up."""
+
+NEW_SESSION_LAG_MAX: Final = 100
+"""
+How many entries a member may lack before a session's first keep-alive.
+
+Until then, it is compared with the entry that has just opened the session, which even a healthy follower applies a
+little later. Without this allowance, every new worker would start out as not ready.
+"""
 
 
 class MemberProbe:
@@ -30,40 +39,61 @@ class MemberProbe:
     """
 
     def __init__(self, kernel: ClientKernel, keep_alive_ms: int) -> None:
-        self.timer = Timer(0)
+        self.timer = Timer()  # for `ask`
+        self.first_answer = Flag()
         self._kernel = kernel
         self._interval_ms = max(ANSWER_MS, keep_alive_ms - ANSWER_MS)
         self._asked_ms = 0
+        self._reset(has_leader=False)
+
+    def _reset(self, *, has_leader: bool) -> None:
+        self._applied_index: int | None = None  # in the member's last answer
+        self._has_caught_up = False  # at the time of that answer
         self._is_waiting = False  # for the answer to the last query
         self._is_silent = False  # a query has timed out, and none has been answered since
-        self._has_caught_up = False
+        self._has_leader = has_leader
 
     @property
     def is_ready(self) -> bool:
         """True if the member answers, has a leader and has caught up, as far as this client knows."""
         leader = self._leader_of_member()
-        is_current = self._has_caught_up or leader == self._kernel.host_member
-        return bool(leader) and is_current and not self._is_silent
+        if not leader or self._is_silent:
+            return False
+        if self._has_caught_up or leader == self._kernel.host_member:
+            return True
+        freshness = self._kernel.session.freshness
+        applied_index = self._applied_index
+        is_new_session = len(freshness.leader_indexes) == 1
+        return (
+            is_new_session and applied_index is not None and freshness.is_current(applied_index + NEW_SESSION_LAG_MAX)
+        )
 
-    def tick(self, now: int) -> None:
-        """Send the next query, or wait for the member to connect and find a leader."""
-        if not self._leader_of_member():
-            self._has_caught_up = False
-            self._is_waiting = False
-            self._is_silent = False
-            self.timer.set(now + RETRY_MS)
-            return
-        if self._is_waiting:
-            self._is_silent = True
+    def update(self, now: int) -> None:
+        """Start or stop asking if the member has found or lost a leader, or its connection. Call this in each turn."""
+        has_leader = bool(self._leader_of_member())
+        if has_leader != self._has_leader:
+            self._reset(has_leader=has_leader)
+            if has_leader:
+                self.ask(now)
+            else:
+                self.timer.set(NEVER)
+
+    def ask(self, now: int) -> None:
+        self._is_silent = self._is_waiting
         self._is_waiting = True
         self._asked_ms = now
         self._kernel.status_queries.ask_status(self._kernel.host_member, self._take_status)
         self.timer.set(now + ANSWER_MS)
 
     def _take_status(self, name: str, status: dict[str, Any]) -> None:
+        if not self._has_leader:
+            return
+        applied_index = status.get("applied_index", 0)
+        self._applied_index = applied_index
+        self._has_caught_up = self._kernel.session.freshness.is_current(applied_index)
         self._is_waiting = False
         self._is_silent = False
-        self._has_caught_up = self._kernel.session.freshness.is_current(status.get("applied_index", 0))
+        self.first_answer.set()
         self.timer.set(self._asked_ms + (self._interval_ms if self._has_caught_up else RETRY_MS))
 
     def _leader_of_member(self) -> str:

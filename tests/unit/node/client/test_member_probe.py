@@ -3,67 +3,79 @@
 from __future__ import annotations
 
 import os
-from contextlib import nullcontext
 
 import pytest
 
 from coordlib import cbor
 from coordlib.config.model import Timing, Tuning
-from coordlib.eventual.clock import HybridClock
-from coordlib.eventual.replica import Replica
 from coordlib.node.client.kernel import ClientKernel
 from coordlib.node.client.member_probe import MemberProbe
 from coordlib.wire.messages import StatusReply
+from tests.support.replicas import new_replica
 
 KEEP_ALIVE_MS = 2500
 
 
 class ProbedMember:
-    """The follower "a" as its host's client sees it. The leader has reached index 100."""
+    """The follower "a" as its host's client sees it. The leader has reached index 1000."""
 
     def __init__(self) -> None:
-        self.applied_index: int | None = 100  # None if it does not answer
+        self.applied_index: int | None = 1000  # None if it does not answer
         self.kernel = ClientKernel(
             name="client",
             timing=Timing(),
             tuning=Tuning(),
-            replica=Replica(1, HybridClock(int, 0), nullcontext(), size_bytes_max=1000),
+            replica=new_replica(),
             random_bytes=os.urandom,
             now=0,
         )
         self.kernel.host_member = "a"
         self.kernel.reported_leaders["a"] = "b"
-        self.kernel.session.freshness.note_leader_index(100, sent_ms=0)
+        self.kernel.session.freshness.note_leader_index(1000, sent_ms=0)
         self.probe = MemberProbe(self.kernel, KEEP_ALIVE_MS)
         self._now = 0
 
     def is_ready_after(self, duration_ms: int) -> bool:
         end_ms = self._now + duration_ms
-        while self.probe.timer.at <= end_ms:
-            self.probe.tick(self.probe.timer.at)
+        self.probe.update(self._now)
+        while True:
             for _group, query in self.kernel.out.sends.pop("a", []):
                 if self.applied_index is not None:
                     body = cbor.encode({"applied_index": self.applied_index})
                     self.kernel.status_queries.receive("a", StatusReply(query.request_id, body))
+            if self.probe.timer.at > end_ms:
+                break
+            self.probe.ask(self.probe.timer.at)
         self._now = end_ms
         return self.probe.is_ready
 
 
-@pytest.mark.parametrize("applied_index", [99, None], ids=["behind", "silent"])
+@pytest.mark.parametrize("applied_index", [500, None], ids=["behind", "silent"])
 def test_a_change_is_noticed_within_a_keep_alive(applied_index: int | None) -> None:
     member = ProbedMember()
     assert member.is_ready_after(1)
     member.applied_index = applied_index
     assert not member.is_ready_after(KEEP_ALIVE_MS)
-    member.applied_index = 100
+    member.applied_index = 1000
     assert member.is_ready_after(KEEP_ALIVE_MS)
 
 
-def test_a_member_without_a_leader_is_not_ready() -> None:
+def test_a_follower_may_lack_the_latest_entries_only_until_the_first_keep_alive() -> None:
+    member = ProbedMember()
+    member.applied_index = 999
+    assert member.is_ready_after(1)
+    member.kernel.session.freshness.note_leader_index(1000, sent_ms=KEEP_ALIVE_MS)
+    assert not member.probe.is_ready
+
+
+def test_a_member_that_has_lost_its_leader_must_catch_up_again() -> None:
     member = ProbedMember()
     assert member.is_ready_after(1)
     member.kernel.reported_leaders["a"] = ""
-    assert not member.probe.is_ready
+    assert not member.is_ready_after(1)
+    member.kernel.reported_leaders["a"] = "b"
+    member.applied_index = 500
+    assert not member.is_ready_after(1)
 
 
 def test_a_leader_is_ready_before_it_has_been_asked() -> None:
