@@ -18,7 +18,7 @@ from coordlib import Cluster, cbor
 from coordlib.storage.backups import read_backup
 from coordlib.wire.messages import Piece
 from tests.support.command_line import CommandLine, Members
-from tests.support.programs import ROOT, until
+from tests.support.programs import ROOT
 
 PAGE = (ROOT / "docs/operate/backups.md").read_text("utf-8")
 (SCRIPT,) = re.findall(r"```sh\n(#!/bin/sh\n.*?)```", PAGE, re.S)
@@ -82,7 +82,6 @@ def test_the_last_good_backup_survives_the_loss_of_the_volume(cron: Cron, member
     *kept, newest = good_files
     assert kept == OLD_NAMES[-13:]
     assert (cron.backups / newest).stat().st_mode & 0o777 == 0o600
-    until(lambda: f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}" not in newest)  # the next backup needs another name
 
     members.close()
     shutil.rmtree(members.directory / "a")
@@ -92,7 +91,9 @@ def test_the_last_good_backup_survives_the_loss_of_the_volume(cron: Cron, member
         members.clusters["a"].map("orders")[2] = padding
         result = cron.run()
         assert result.returncode == 1 and "has no key 'marker'" in result.stderr
-        assert cron.files().items() >= good_files.items()
+        files = cron.files()
+        assert {name: files[name] for name in files if not name.endswith(".unmarked")} == good_files
+        assert len(files) > len(good_files)
 
     members.close()
     shutil.rmtree(members.directory / "a")
