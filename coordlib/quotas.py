@@ -37,7 +37,7 @@ MEMORY_LIMIT_NAME: Final = "memory_room_bytes"
 """The name of the quota for the state that fits into the memory of every member."""
 
 REMEDIES: Final = {
-    MEMORY_LIMIT_NAME: "delete keys (`coordlib maps list` shows the sizes), or give the smallest member more memory",
+    MEMORY_LIMIT_NAME: "give the smallest member more memory, or delete keys (`coordlib maps list` shows the sizes)",
     "state_size_bytes_max": "delete keys (`coordlib map ls` shows the sizes), counters or streams",
     "maps_max": "clear maps that are no longer needed (`coordlib map ls` shows them)",
     "counters_max": "set counters that are no longer needed to 0",
