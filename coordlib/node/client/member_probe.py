@@ -36,6 +36,9 @@ class MemberProbe:
 
     Args:
         keep_alive_ms: The interval between keep-alives. A change is noticed within that time, or within two seconds.
+
+    Attributes:
+        first_answer: Set once the member has answered a query.
     """
 
     def __init__(self, kernel: ClientKernel, keep_alive_ms: int) -> None:
@@ -64,9 +67,9 @@ class MemberProbe:
         freshness = self._kernel.session.freshness
         applied_index = self._applied_index
         is_new_session = len(freshness.leader_indexes) == 1
-        return (
-            is_new_session and applied_index is not None and freshness.is_current(applied_index + NEW_SESSION_LAG_MAX)
-        )
+        if not is_new_session or applied_index is None:
+            return False
+        return freshness.is_current(applied_index + NEW_SESSION_LAG_MAX)
 
     def update(self, now: int) -> None:
         """Start or stop asking if the member has found or lost a leader, or its connection. Call this in each turn."""
@@ -79,6 +82,7 @@ class MemberProbe:
                 self.timer.set(NEVER)
 
     def ask(self, now: int) -> None:
+        """Send a query. If the previous one is still unanswered, the member counts as silent."""
         self._is_silent = self._is_waiting
         self._is_waiting = True
         self._asked_ms = now
