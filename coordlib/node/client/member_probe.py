@@ -26,7 +26,8 @@ NEW_SESSION_LAG_MAX: Final = 100
 How many entries a member may lack before a session's first keep-alive.
 
 Until then, it is compared with the entry that has just opened the session, which even a healthy follower applies a
-little later. Without this allowance, every new worker would start out as not ready.
+little later. Without this allowance, every new worker would start out as not ready. A member that has just started
+gets none, because a deployment must wait until it has really caught up.
 """
 
 
@@ -38,20 +39,20 @@ class MemberProbe:
         keep_alive_ms: The interval between keep-alives. A change is noticed within that time, or within two seconds.
 
     Attributes:
-        first_answer: Set once the member has answered a query.
+        settled: Set once the member has caught up, or has turned out to have been running for a while.
     """
 
     def __init__(self, kernel: ClientKernel, keep_alive_ms: int) -> None:
         self.timer = Timer()  # for `ask`
-        self.first_answer = Flag()
+        self.settled = Flag()
         self._kernel = kernel
         self._interval_ms = max(ANSWER_MS, keep_alive_ms - ANSWER_MS)
         self._asked_ms = 0
         self._reset(has_leader=False)
 
     def _reset(self, *, has_leader: bool) -> None:
-        self._applied_index: int | None = None  # in the member's last answer
-        self._has_caught_up = False  # at the time of that answer
+        self._has_caught_up = False  # at the time of the member's last answer
+        self._assumed_index = 0  # the log index that the member is credited with in a new session
         self._is_waiting = False  # for the answer to the last query
         self._is_silent = False  # a query has timed out, and none has been answered since
         self._has_leader = has_leader
@@ -65,11 +66,8 @@ class MemberProbe:
         if self._has_caught_up or leader == self._kernel.host_member:
             return True
         freshness = self._kernel.session.freshness
-        applied_index = self._applied_index
         is_new_session = len(freshness.leader_indexes) == 1
-        if not is_new_session or applied_index is None:
-            return False
-        return freshness.is_current(applied_index + NEW_SESSION_LAG_MAX)
+        return is_new_session and freshness.is_current(self._assumed_index)
 
     def update(self, now: int) -> None:
         """Start or stop asking if the member has found or lost a leader, or its connection. Call this in each turn."""
@@ -93,11 +91,13 @@ class MemberProbe:
         if not self._has_leader:
             return
         applied_index = status.get("applied_index", 0)
-        self._applied_index = applied_index
+        is_established = status.get("earlier_applied_index", 0) > 0  # it is 0 for the first ten seconds
+        self._assumed_index = applied_index + NEW_SESSION_LAG_MAX if is_established else 0
         self._has_caught_up = self._kernel.session.freshness.is_current(applied_index)
         self._is_waiting = False
         self._is_silent = False
-        self.first_answer.set()
+        if is_established or self.is_ready:
+            self.settled.set()
         self.timer.set(self._asked_ms + (self._interval_ms if self._has_caught_up else RETRY_MS))
 
     def _leader_of_member(self) -> str:

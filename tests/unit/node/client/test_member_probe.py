@@ -21,6 +21,7 @@ class ProbedMember:
 
     def __init__(self) -> None:
         self.applied_index: int | None = 1000  # None if it does not answer
+        self.earlier_index = 900  # 0 if it has just started
         self.kernel = ClientKernel(
             name="client",
             timing=Timing(),
@@ -41,7 +42,8 @@ class ProbedMember:
         while True:
             for _group, query in self.kernel.out.sends.pop("a", []):
                 if self.applied_index is not None:
-                    body = cbor.encode({"applied_index": self.applied_index})
+                    status = {"applied_index": self.applied_index, "earlier_applied_index": self.earlier_index}
+                    body = cbor.encode(status)
                     self.kernel.status_queries.receive("a", StatusReply(query.request_id, body))
             if self.probe.timer.at > end_ms:
                 break
@@ -66,6 +68,15 @@ def test_a_follower_may_lack_the_latest_entries_only_until_the_first_keep_alive(
     assert member.is_ready_after(1)
     member.kernel.session.freshness.note_leader_index(1000, sent_ms=KEEP_ALIVE_MS)
     assert not member.probe.is_ready
+
+
+def test_a_member_that_has_just_started_must_have_every_entry() -> None:
+    member = ProbedMember()
+    member.applied_index = 999
+    member.earlier_index = 0
+    assert not member.is_ready_after(1000)
+    member.applied_index = 1000
+    assert member.is_ready_after(100)
 
 
 def test_a_member_that_has_lost_its_leader_must_catch_up_again() -> None:
