@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import socket
@@ -9,8 +10,8 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
+import httpx
 import pytest
-from starlette.testclient import TestClient
 
 import coordlib
 from tests.support.clusters import ThreeMembers
@@ -29,9 +30,14 @@ def members(tmp_path: Path) -> Iterator[ThreeMembers]:
     members.discard()
 
 
+async def get_readyz(cluster: coordlib.Cluster) -> httpx.Response:
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(cluster.asgi())) as client:
+        return await client.get("http://shop/readyz")
+
+
 def has_readiness(cluster: coordlib.Cluster, is_ready: bool) -> bool:
-    status = TestClient(cluster.asgi()).get("/readyz").status_code
-    return cluster.is_ready() == (status == 200) == is_ready
+    response = asyncio.run(get_readyz(cluster))
+    return cluster.is_ready() == response.is_success == is_ready
 
 
 def test_a_host_is_not_ready_until_its_member_can_start(members: ThreeMembers) -> None:
