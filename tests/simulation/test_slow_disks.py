@@ -211,10 +211,10 @@ def test_a_request_that_blocks_every_leader_deposes_only_the_first(
         members = {member.machine: member for member in app.world.up_members}
         check = Machine.check
 
-        def check_slowly(machine: Machine, session: int, sequence: int, lowest: int, body: bytes, *more: int) -> None:
+        def check_slowly(machine: Machine, session: int, sequence: int, lowest: int, body: bytes, *more: int) -> int:
             if b"costly" in body:
                 members[machine].lag_ms += busy_ms
-            check(machine, session, sequence, lowest, body, *more)
+            return check(machine, session, sequence, lowest, body, *more)
 
         monkeypatch.setattr(Machine, "check", check_slowly)
         sender = app.world.start_client("sender")
