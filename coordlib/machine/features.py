@@ -19,7 +19,7 @@ from coordlib.machine.limits import Limits
 __all__ = ["Feature", "known_features", "needed_features"]
 
 # The values of `Feature.sort`. Members send them to each other, so they must not change. A member's profile
-# also uses 3, for its memory limit.
+# also uses 3, for its memory limit, and 4, for what it supports outside the log.
 _COMMAND: Final = 0
 _CONDITION: Final = 1
 _WRITE: Final = 2

@@ -226,18 +226,7 @@ class Machine:
             Overloaded: The session has too many unanswered requests.
             SessionExpired, StaleRequest: The request would not be executed.
         """
-        decoded = self._decoded_commands.get(command)
-        if decoded is None:
-            try:
-                decoded = decode_command(command, self.limits)
-            except UnknownCommand as error:
-                raise RemoteProtocolError(error.message, **error.details) from error
-            if len(self._decoded_commands) >= _DECODED_MAX:
-                self._decoded_commands.clear()
-            if len(command) <= _DECODED_SIZE_BYTES_MAX:
-                self._decoded_commands[command] = decoded
-
-        declared, args, _guard = decoded
+        declared, args, _guard = self.decode(command)
         if declared.is_internal:
             raise UsageError("this command is the cluster's own; it cannot be sent")
         if declared.needs_session != bool(session):  # session 0 means that the command was sent without one
@@ -255,6 +244,20 @@ class Machine:
         context.data_growth_bytes = 0
         declared.check(context.kinds[declared.kind], *args)
         return context.data_growth_bytes
+
+    def decode(self, command: bytes) -> tuple[Command[...], list[Any], Guard]:
+        """Decode a request's command like `decode_command`, and cache the result. An unknown one is not fatal here."""
+        decoded = self._decoded_commands.get(command)
+        if decoded is None:
+            try:
+                decoded = decode_command(command, self.limits)
+            except UnknownCommand as error:
+                raise RemoteProtocolError(error.message, **error.details) from error
+            if len(self._decoded_commands) >= _DECODED_MAX:
+                self._decoded_commands.clear()
+            if len(command) <= _DECODED_SIZE_BYTES_MAX:
+                self._decoded_commands[command] = decoded
+        return decoded
 
     def is_out_of_range(self, command: bytes) -> bool:
         """

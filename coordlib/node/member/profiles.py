@@ -37,6 +37,9 @@ The `Feature.sort` of the entry whose number is the member's memory limit in MiB
 The limit travels among the features because version 0.6 ignores an unknown feature, but rejects an unknown field.
 """
 
+_WITNESS: Final = Feature(sort=4, number=0)
+"""The feature of a member that keeps copies of releases. See `witness`."""
+
 
 def rank(profile: Profile) -> tuple[bool, bool, int]:
     """
@@ -58,7 +61,7 @@ class Profiles:
     """
 
     def __init__(self, peers: Peers, out: Actions, priority: int) -> None:
-        self._features = known_features()
+        self._features = known_features() | {_WITNESS}
         self.own = Profile(priority, is_fit=True, features=tuple(sorted(self._features)))
         peers.profile = self.own  # `Peers` sends it on every new connection
         self.memory_limits: dict[str, int] = {}
@@ -100,6 +103,10 @@ class Profiles:
     def of(self, name: str) -> Profile:
         """Return the profile of the peer `name`, or a default profile if it has not sent one yet."""
         return self._received.get(name, _UNKNOWN)
+
+    def is_witness(self, name: str) -> bool:
+        """Return True if the peer `name` has reported that it keeps copies of releases."""
+        return name in self._received and _WITNESS not in self._lacking.get(name, ())
 
     def forget(self, name: str) -> None:
         """Discard the profile of a peer that has restarted, and may now run a different version."""

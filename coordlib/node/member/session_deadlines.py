@@ -119,6 +119,10 @@ class SessionDeadlines:
         self.deadlines[session] = now + ttl_ms
         return ttl_ms
 
+    def is_expiring(self, session: int) -> bool:
+        """Return True if the expiry of `session` is in the log, but has not been applied."""
+        return session in self._expiring
+
     def hold_if_expiring(self, keep_alive: WaitingRequest) -> bool:
         """Hold a keep-alive and return True if its session's expiry is in the log, as an answer could then be false."""
         session = keep_alive.request.session

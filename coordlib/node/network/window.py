@@ -60,6 +60,10 @@ class Window:
         self._free_bytes -= size_bytes
         return True
 
+    def replace(self, request: Request, successor: Request) -> None:
+        """Give the room of an admitted request to another of the same size."""
+        self._sizes[successor] = self._sizes.pop(request)
+
     def leave(self, request: Request) -> None:
         """Remove a request, whether it was admitted or is waiting. Call `admit_next` to use the freed room."""
         self._free_bytes += self._sizes.pop(request, 0)

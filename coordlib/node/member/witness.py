@@ -1,0 +1,152 @@
+"""
+How a member lets the release of a lock return before it is committed. This module performs no I/O.
+
+The leader issues a `ReleaseTicket` with a grant. The client later sends that ticket to every member, as a *copy* of its
+release, and continues once all of them have confirmed it (CURP, Park and Ousterhout, NSDI 2019). The lock still passes
+on only through the log. See docs/internals/adr/0083-a-release-returns-once-every-member-has-a-copy.md.
+
+Invariant: a member keeps a copy that it has confirmed until it has applied the release or the end of the session. As a
+new leader, it serves no request until it has applied the release of every copy whose grant is still held.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from coordlib.errors import CoordError, SessionExpired
+from coordlib.machine import commands
+from coordlib.machine.commands import Query, StaleRequest
+from coordlib.machine.locks import Locks
+from coordlib.machine.machine import Machine
+from coordlib.machine.members import MemberRegistry
+from coordlib.machine.transactions import Transactions
+from coordlib.node.ordered_log import OrderedLog
+from coordlib.node.release_tickets import ReleaseTicket
+from coordlib.wire.messages import WireRequest
+
+__all__ = ["Witness"]
+
+COPIES_MAX: Final = 4096
+"""The maximum number of copies that a member keeps. While it is full, releases wait for their commit."""
+
+
+class Witness:
+    """
+    A member's copies of releases and, on the leader, the releases that it has accepted ahead of their commit.
+
+    Attributes:
+        copies: The acquisition and the token of each grant, by the session and the sequence of its release.
+        list_members: Returns the names of all members if the leader may issue tickets now, and otherwise nothing.
+        postpone_write: Allows the log to put off writing the entry with this index, given the current time.
+    """
+
+    def __init__(self, log: OrderedLog, machine: Machine) -> None:
+        self.copies: dict[tuple[int, int], tuple[int, int]] = {}
+        self.list_members: Callable[[], tuple[str, ...]] = tuple
+        self.postpone_write: Callable[[int, int], None] = lambda index, now: None
+        self._log = log
+        self._machine = machine
+        self.reset()
+
+    def reset(self) -> None:
+        """Discard what belongs to a term as leader. The copies remain, because this member may lead again."""
+        self.accepted: dict[int, tuple[bytes, ...]] = {}  # the locks of each unapplied release, by its log index
+
+    # -- on every member -----------------------------------------------------------------------------------
+
+    def keep(self, copy: WireRequest) -> bool:
+        """Keep a copy as a follower, and return True if it may be confirmed."""
+        ticket = ReleaseTicket.decode(copy.body)
+        if ticket is None or not self._log.leader:
+            return False
+        # In a later term, this member might already have led without the copy. With another version of the member list,
+        # it might have been replaced under the same name.
+        is_current = ticket.term == self._log.term and ticket.members_version == self._members_version
+        return is_current and self._store(copy, ticket)
+
+    @property
+    def _members_version(self) -> int:
+        return self._machine.kind(MemberRegistry).version
+
+    def _store(self, copy: WireRequest, ticket: ReleaseTicket) -> bool:
+        # Only a session's oldest unanswered command is exempt from the limits on its stored replies.
+        is_oldest_unanswered = 0 < copy.sequence == copy.acknowledged
+        if not is_oldest_unanswered or len(self.copies) >= COPIES_MAX:
+            return False
+        self.copies[copy.session, copy.sequence] = (ticket.acquisition, ticket.token)
+        return True
+
+    def drop_applied(self) -> None:
+        """Drop the copies for which this member has applied the release or the end of the session."""
+        self.copies = {key: grant for key, grant in self.copies.items() if not self._is_applied(*key)}
+
+    def _is_applied(self, session: int, sequence: int) -> bool:
+        try:
+            return self._machine.lookup(session, sequence) is not None
+        except SessionExpired:
+            return session <= self._machine.applied_index  # or else the entry that opens it has yet to be applied
+        except StaleRequest:
+            return True
+
+    # -- on the leader -------------------------------------------------------------------------------------
+
+    def lost_releases(self) -> list[tuple[int, int, bytes]]:
+        """Return the session, sequence and command of each release that this new leader must append before serving."""
+        self.drop_applied()
+        locks = self._machine.kind(Locks)
+        releases = []
+        for (session, sequence), (acquisition, token) in self.copies.items():
+            grant = locks.find_grant(session, acquisition)
+            if grant is not None and grant.token == token:
+                releases.append((session, sequence, Locks.release.encode(grant.names[0], acquisition)))
+        return releases
+
+    def ticket_for(self, session: int, acquisition: int) -> ReleaseTicket | None:
+        """Return the ticket for a command's grant, or None if there is no grant or its release must wait."""
+        locks = self._machine.kind(Locks)
+        grant = locks.find_grant(session, acquisition)
+        if grant is None or not locks.is_simple_to_release(grant):
+            return None
+        members = self.list_members()
+        if not members:
+            return None
+        return ReleaseTicket(acquisition, grant.token, self._log.term, self._members_version, members)
+
+    def accept(self, copy: WireRequest, index: int, now: int) -> bool:
+        """Keep a copy of the release at `index` in this leader's log, and return True if it may be confirmed."""
+        ticket = ReleaseTicket.decode(copy.body)
+        if ticket is None or ticket != self.ticket_for(copy.session, ticket.acquisition):
+            return False
+        if not self._store(copy, ticket):  # another leader may remove the entry from this log
+            return False
+        grant = self._machine.kind(Locks).find_grant(copy.session, ticket.acquisition)
+        assert grant is not None  # it has a ticket
+        self.accepted[index] = grant.names
+        self.postpone_write(index, now)
+        return True
+
+    def index_to_await(self, query: bytes) -> int:
+        """Return the log index of the last accepted release that `query` could observe, or 0 if there is none."""
+        try:
+            declared, args = commands.decode_query(query, self._machine.limits)
+        except CoordError:
+            return 0  # its reply will be that error
+        covered = [
+            index for index, names in self.accepted.items() if any(_covers(declared, args, name) for name in names)
+        ]
+        return max(covered, default=0)
+
+
+def _covers(query: Query[...], args: Sequence[Any], lock: bytes) -> bool:
+    """Return True if the reply to a query can depend on whether `lock` is held."""
+    if query is Transactions.read and any(list(part) == [Locks.is_free.number, lock] for part in args[0]):
+        return True
+    if query in (Transactions.read, Transactions.changes) and args[-1] is not None:
+        number, *embedded_args = args[-1]
+        return _covers(commands.QUERIES[number], embedded_args, lock)
+    if query in (Locks.acquisition, Locks.info, Locks.contenders):
+        return bool(lock == args[0])
+    if query is Locks.obstacle:
+        return lock in args[0]
+    return query.kind is Locks and query is not Locks.pinning  # a listing
