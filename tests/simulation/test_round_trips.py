@@ -128,7 +128,7 @@ def lock_and_unlock(cluster: coordlib.Cluster) -> None:
         pytest.param(lambda cluster: cluster.ids().mint(), Cost(0, 0), id="id"),
         pytest.param(lambda cluster: cluster.map("m").get("k"), Cost(1, 0), id="read"),
         pytest.param(lambda cluster: cluster.map("m").put("k", 1), Cost(2, 1), id="put"),
-        pytest.param(lock_and_unlock, Cost(4, 2), id="lock"),
+        pytest.param(lock_and_unlock, Cost(3, 2), id="lock"),
     ],
 )
 def test_a_single_operation_has_its_documented_cost(operation: Any, cost: Cost) -> None:

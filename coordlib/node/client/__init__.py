@@ -4,8 +4,8 @@ The client that runs behind every cluster object, and sends the application's re
 Start reading at `kernel`, which is built from these parts:
 
 * `session` sends requests to the leader, and keep-alives that show that this process is still running. It uses
-  `lock_notices` to learn of granted and broken locks, `lock_expiries` to enforce their ttls, and `early_releases` to
-  release them without waiting for a disk. It records the leader's progress in `freshness`.
+  `lock_notices` to learn of granted and broken locks, `lock_expiries` to enforce their ttls, and `witnessed_releases`
+  to release them without waiting for a disk. It records the leader's progress in `freshness`.
 * `local_queries` sends the queries that any member can answer without the leader, such as polls for changes.
 * `copies` maintains this process's copies of sequential maps, which the application reads in `copied_maps`.
 * `status_queries` asks the members for their status.

@@ -149,4 +149,8 @@ def _covers(query: Query[...], args: Sequence[Any], lock: bytes) -> bool:
         return bool(lock == args[0])
     if query is Locks.obstacle:
         return lock in args[0]
-    return query.kind is Locks and query is not Locks.pinning  # a listing
+    if query is Locks.listing:
+        return args[0] is None or lock > args[0]
+    if query is Locks.contended:
+        return lock.startswith(args[0])
+    return query.kind is Locks and query is not Locks.pinning

@@ -195,6 +195,7 @@ def test_a_key_cannot_send_operator_requests_or_unknown_requests(claims: Claims)
         RequestKind.WAIT,
         RequestKind.KEEP_ALIVE,
         RequestKind.RECEIPT,
+        *([RequestKind.WITNESS] if claims.role is KeyRole.CLIENT else []),
     }:
         member.refusal(request(kind, Maps.size.encode(b"m")))
     for body in (b"", b"\xff", b"\x80", cbor.encode([250]), cbor.encode([[], [], 32]), cbor.encode([True, 0])):

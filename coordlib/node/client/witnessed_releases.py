@@ -14,24 +14,24 @@ from typing import Final
 
 from coordlib.node.release_tickets import ReleaseTicket
 from coordlib.operations.backoff import backoff
-from coordlib.operations.special_requests import EarlyRelease
+from coordlib.operations.special_requests import WitnessedRelease
 
-__all__ = ["EarlyReleases"]
+__all__ = ["WitnessedReleases"]
 
 TICKETS_MAX: Final = 64
 """The maximum number of unused tickets that a client remembers. The oldest is dropped first."""
 
-# The range of the time for which no copies are sent, after some were not confirmed sooner than a commit would have been.
+# The range of the pause in sending copies, after some were not confirmed sooner than a commit would have been.
 PAUSE_MS: Final = 2
 PAUSE_MS_MAX: Final = 10_000
 
 
-class EarlyReleases:
+class WitnessedReleases:
     """A client's tickets, and the confirmations of the latest release for which it has sent copies."""
 
     def __init__(self) -> None:
         self._tickets: dict[int, ReleaseTicket] = {}  # by token, oldest first
-        self._release: EarlyRelease | None = None
+        self._release: WitnessedRelease | None = None
         self._copy_id = 0  # the request id of its copies
         self._unconfirmed: set[str] = set()  # the members that have yet to confirm them
         self._commit_due_ms = 0  # when it would have been committed without copies
@@ -45,7 +45,7 @@ class EarlyReleases:
         if len(self._tickets) > TICKETS_MAX:
             del self._tickets[next(iter(self._tickets))]
 
-    def begin(self, release: EarlyRelease, copy_id: int, members: Set[str], commit_ms: int) -> bytes | None:
+    def begin(self, release: WitnessedRelease, copy_id: int, members: Set[str], commit_ms: int) -> bytes | None:
         """
         Return the body of the copies for a release that is being sent, or None if it must wait for its commit.
 
@@ -66,7 +66,7 @@ class EarlyReleases:
         self._miss_count += 1
         return ticket.encode()
 
-    def confirm(self, member: str, copy_id: int, now: int) -> EarlyRelease | None:
+    def confirm(self, member: str, copy_id: int, now: int) -> WitnessedRelease | None:
         """Record a member's confirmation. If it was the last that was missing, return the release."""
         if copy_id != self._copy_id:
             return None
