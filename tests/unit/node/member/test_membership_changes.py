@@ -418,6 +418,31 @@ def test_the_cluster_follows_a_member_to_its_new_address(cluster: ChangingCluste
     assert (cluster.shown(name), cluster.shown("n5"), cluster.fatal) == ({"memory://new"}, {f"memory://{name}"}, [])
 
 
+def test_a_client_finds_a_moved_member_even_if_the_reports_of_the_leader_are_lost(
+    cluster: ChangingCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster.lead("n1")
+    cluster.write_ms()
+    monkeypatch.setattr(cluster.member("n1").kernel, "_send_leader_info", lambda: None)
+    cluster.move("n3", "new")
+    cluster.until(lambda: cluster.recorded("n3") == "memory://new")
+    cluster.until(lambda: "n3" in cluster.client.kernel.connected)
+
+
+def test_a_client_finds_a_moved_member_even_if_its_old_connection_outlasts_the_move(cluster: ChangingCluster) -> None:
+    """A client that was frozen while the member's host lost power only notices that after it has read of the move."""
+    cluster.lead("n1")
+    routes = cluster.listeners["memory://n3"].routes
+    (wire,) = [wire for wire in routes.values() if wire.link.dialer.process is cluster.client]
+    del routes[wire.route]  # so that the member's end does not close this connection
+    cluster.move("n3", "new")
+    cluster.until(lambda: cluster.recorded("n3") == "memory://new")
+    cluster.run(1000)
+    wire.link.dialer.reset(wire.link)
+    cluster.until(lambda: "n3" not in cluster.client.kernel.connected)
+    cluster.until(lambda: "n3" in cluster.client.kernel.connected)
+
+
 @pytest.mark.slow
 def test_all_members_can_move_at_once_even_to_each_others_addresses(cluster: ChangingCluster) -> None:
     for name in ("n4", "n5"):
