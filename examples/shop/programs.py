@@ -117,9 +117,17 @@ def create_databases(server: PostgreSQLServer, stock: Mapping[str, int]) -> None
 
 @contextmanager
 def running(
-    server: PostgreSQLServer, directory: Path, commands: Mapping[str, str] = COMMANDS, log: Path | None = None
+    server: PostgreSQLServer,
+    directory: Path,
+    commands: Mapping[str, str] = COMMANDS,
+    log: Path | None = None,
+    variables: Mapping[str, str] | None = None,
 ) -> Iterator[dict[str, Program]]:
-    """Run the three programs as if on three hosts. Each starts a member that keeps its files under `directory`."""
+    """
+    Run the three programs as if on three hosts. Each starts a member that keeps its files under `directory`.
+
+    `variables` override the environment variables of all three.
+    """
     ports = {"orders": free_port(), "inventory": free_port(), "shipping": 0}
     new_key = [sys.executable, "-m", "coordlib", "keys", "new"]
     secret = subprocess.check_output(new_key, cwd=ROOT.parent, text=True).strip()
@@ -129,6 +137,7 @@ def running(
         "COORDLIB_CLUSTER": "shop",
         "COORDLIB_MEMBERS": ",".join(map("=".join, free_endpoints(list(commands)).items())),
         "COORDLIB_SECRET": secret,
+        **(variables or {}),
     }
     programs = {}
     with ExitStack() as stack:
