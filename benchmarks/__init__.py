@@ -6,7 +6,7 @@ They compare a coordlib client, with default settings, to a peer that does the s
     measurements  the rows of the table, and the rounds in which the two sides alternate
     stage         servers and worker processes on the loopback interface
     servers       Redis and ZooKeeper servers
-    network       a relay that adds a round-trip time between those processes
+    model         a modelled network and disk for those processes
     clients       the same operations for coordlib and for etcd
     locks         the locks of Redis, PostgreSQL and ZooKeeper
     transfers     a transaction across two databases, with coordlib and by hand

@@ -65,6 +65,9 @@ class Coordlib:
         with self._cluster.lock(next(lock_names)):
             pass
 
+    def free_lock(self) -> AbstractContextManager[object]:
+        return self._cluster.lock(next(lock_names))
+
     def contended_lock(self) -> AbstractContextManager[object]:
         return self._cluster.lock("contended")
 
@@ -151,6 +154,13 @@ class Etcd:
         self._kv.DeleteRange(self._rpc.DeleteRangeRequest(key=key))
 
     lock_without_wait = lock
+
+    @contextmanager
+    def free_lock(self) -> Iterator[None]:
+        key = next(lock_names).encode()
+        self._acquire(key, self._lease)
+        yield
+        self._kv.DeleteRange(self._rpc.DeleteRangeRequest(key=key))
 
     @contextmanager
     def contended_lock(self) -> Iterator[None]:

@@ -11,7 +11,7 @@ from eventsourcing import domain
 from eventsourcing.application import Application
 
 import coordlib
-from benchmarks.network import HOST
+from benchmarks.model import HOST
 from benchmarks.stage import CoordlibServers, Stage, Worker
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.testing.ports import free_port

@@ -9,7 +9,7 @@ import redis
 
 import coordlib
 from benchmarks.clients import VALUE
-from benchmarks.network import HOST
+from benchmarks.model import HOST
 from benchmarks.servers import RedisServer
 from benchmarks.stage import CoordlibServers, Stage, Worker
 

@@ -30,6 +30,10 @@ HOLD_SECONDS: Final = 0.01
 """How long a contended lock is held, which gives the previous holder time to join the queue again."""
 SHORT_HOLD_SECONDS: Final = 0.0002
 """How long a lock is held when its rate is measured, which is just long enough to notice a second holder."""
+WORK_SECONDS: Final = 0.005
+"""How long a lock is held in `lock_around_work`."""
+PAUSE_SECONDS: Final = 0.015
+"""The pause before each lock in `lock_around_work`, during which the servers become idle."""
 _TIME: Final = struct.Struct("d")
 
 
@@ -52,6 +56,25 @@ def time_calls(call: Callable[[int], object], seconds: float) -> Figures:
 def in_loop(client: object, operation: str, seconds: float) -> Figures:
     """Call the client's `operation` repeatedly for `seconds`. Return the median and 99th percentile of the latency."""
     return time_calls(getattr(client, operation), seconds)
+
+
+def lock_around_work(client: Any, seconds: float) -> Figures:
+    """
+    Hold a free lock for a short time after each pause, for `seconds` and at least once.
+
+    Return the percentiles of the time that the lock adds, which includes neither the work nor the pause.
+    """
+    times: list[float] = []
+    deadline = monotonic() + seconds
+    while monotonic() < deadline or not times:
+        sleep(PAUSE_SECONDS)
+        asked = monotonic()
+        with client.free_lock():
+            began = monotonic()
+            sleep(WORK_SECONDS)
+            worked = monotonic() - began
+        times.append(monotonic() - asked - worked)
+    return percentiles(times)
 
 
 async def paced(client: object, operation: str, seconds: float) -> Figures:

@@ -18,7 +18,7 @@ import redis
 from kazoo.client import KazooClient
 
 from benchmarks.clients import SESSION_SECONDS, lock_names
-from benchmarks.network import HOST
+from benchmarks.model import HOST
 from benchmarks.servers import RedisServer, ReplicatedRedis, ZooKeeperEnsemble
 from benchmarks.stage import Stage
 from coordlib.testing.databases import PostgreSQLServer

@@ -14,14 +14,14 @@ from dataclasses import dataclass, replace
 from functools import cache, partial
 from importlib import import_module
 from time import monotonic, sleep
-from typing import Final
+from typing import Final, NamedTuple
 
 from benchmarks import loads, locks
 from benchmarks.loads import Figures
-from benchmarks.network import ROUND_TRIP_SECONDS
+from benchmarks.model import SLOW_DISK, STANDARD, Model
 from benchmarks.stage import CoordlibServers, EtcdServers, Servers, Stage, Worker, cpu_seconds
 
-__all__ = ["CONTENDERS", "LOCK_PEERS", "MEASUREMENTS", "POPULAR_ROWS", "Measurement", "Rounds"]
+__all__ = ["CONTENDERS", "LOCK_PEERS", "MEASUREMENTS", "POPULAR_ROWS", "Measurement", "Results", "Rounds"]
 
 Side = Callable[[float], Figures]
 """A function that runs one round for the given number of seconds, and returns a figure for each row."""
@@ -35,6 +35,8 @@ WARM_UP_SECONDS: Final = 0.5
 JAVA_WARM_UP_SECONDS: Final = 15
 """The additional warm-up of ZooKeeper, which is slow until Java has compiled its code."""
 OPERATION_SECONDS: Final = 0.75
+LOCK_SECONDS: Final = 0.75
+ORDER_SECONDS: Final = 1
 QUICK_SECONDS: Final = 0.1
 
 _WITH_ETCD: Final = "manual 2PC with etcd"
@@ -56,20 +58,27 @@ asyncio.run(main())
 """
 
 
+class Results(NamedTuple):
+    """The rounds of each row by its key, and the delays that were measured before and after them under a model."""
+
+    rounds: dict[str, Rounds]
+    delays: list[Model]
+
+
 @dataclass(frozen=True)
 class Measurement:
     """
     A comparison between coordlib and a peer, which produces one or more rows of the table.
 
     Attributes:
-        titles: The title of each row, which is also the key of its results. If coordlib does less work than the peer,
-            the title says so. A title that would not be unique ends in ", against PEER", which the tables omit.
-        sides: A function that starts the processes, and returns coordlib's side followed by the peer's.
+        titles: The title of each row. If coordlib does less work than the peer, the title says so. A title that would
+            not be unique ends in ", against PEER", which the tables omit.
+        sides: A picklable function that starts the processes, and returns coordlib's side followed by the peer's.
         seconds: How long each side runs in one round. If 0, rounds have no fixed length and there is no warm-up.
         unit: "s" for a time, "/s" for a rate, or "%" for a share of one core. If the rows differ, one for each row.
         takes_turns: If False, one side runs all its rounds before the other, because together they would overload two
             cores. Each side then starts its processes in its first round.
-        has_latency: Whether every connection to a server has the round-trip time of `network`.
+        model: The modelled network and disk of both sides, or None for the loopback interface and the real disk.
     """
 
     titles: Sequence[str]
@@ -78,38 +87,45 @@ class Measurement:
     unit: str | tuple[str, ...] = "s"
     peer: str = "etcd"
     takes_turns: bool = True
-    has_latency: bool = False
+    model: Model | None = None
 
     @property
     def units(self) -> Sequence[str]:
         """The unit of each row."""
         return [self.unit] * len(self.titles) if isinstance(self.unit, str) else self.unit
 
-    def with_latency(self) -> Measurement:
-        """Return this measurement's first row as it is measured over a network."""
-        title = f"{self.titles[0]} ({ROUND_TRIP_SECONDS * 1000:g} ms RTT)"
-        return replace(self, titles=[title], unit=self.units[0], has_latency=True)
+    @property
+    def keys(self) -> tuple[str, ...]:
+        """The key of each row's results."""
+        return tuple(f"{title} (modelled: {self.model})" if self.model else title for title in self.titles)
+
+    def under(self, model: Model) -> Measurement:
+        """Return this measurement with a modelled network and disk."""
+        return replace(self, model=model)
 
     def with_peer_in_titles(self) -> Measurement:
         """Return this measurement with titles that differ from those of the same rows against another peer."""
         return replace(self, titles=[f"{title}, against {self.peer}" for title in self.titles])
 
-    def run(self, rounds: int, *, is_quick: bool) -> dict[str, Rounds]:
-        """Run the measurement, and return the results of each row, keyed by its title."""
+    def run(self, rounds: int, *, is_quick: bool) -> Results:
+        """Run the measurement. Raise ModelError if it has a model that is unavailable or inaccurate."""
+        if self.model is None:
+            return Results(self._take_turns(rounds, is_quick), [])
+        return Results(*self.model.call(partial(self._take_turns, rounds, is_quick)))
+
+    def _take_turns(self, rounds: int, is_quick: bool) -> dict[str, Rounds]:
         seconds = min(self.seconds, QUICK_SECONDS) if is_quick else self.seconds
-        results = {title: [[0.0, 0.0] for _ in range(rounds)] for title in self.titles}
+        results = {key: [[0.0, 0.0] for _ in range(rounds)] for key in self.keys}
         for places in [(0, 1)] if self.takes_turns else [(0,), (1,)]:
-            with Stage(is_quick=is_quick) as stage:
-                if self.has_latency:
-                    stage.add_latency()
+            with Stage(is_quick=is_quick, is_modelled=self.model is not None) as stage:
                 sides = self.sides(stage)
                 for place in places if seconds else ():
                     sides[place](min(seconds, WARM_UP_SECONDS))
                 for number in range(rounds):
                     # Alternate the order, so that a drift in the machine's speed favours neither side.
                     for place in reversed(places) if number % 2 else places:
-                        for title, figure in zip(self.titles, sides[place](seconds), strict=False):
-                            results[title][number][place] = float(f"{figure:.4g}")
+                        for key, figure in zip(self.keys, sides[place](seconds), strict=False):
+                            results[key][number][place] = float(f"{figure:.4g}")
         return results
 
 
@@ -119,20 +135,21 @@ def _both(stage: Stage) -> tuple[CoordlibServers, EtcdServers]:
 
 def _calls(load: Callable[..., object], *arguments: object) -> Callable[[Stage], list[Side]]:
     """Return a `sides` function that runs `load` on one client of each system."""
+    return partial(_calling_sides, load, arguments)
 
-    def sides(stage: Stage) -> list[Side]:
-        makers = [each.connect_async if load is loads.in_tasks else each.connect for each in _both(stage)]
-        return [partial(worker.call, load, *arguments) for worker in stage.workers(*makers)]
 
-    return sides
+def _calling_sides(load: Callable[..., object], arguments: Sequence[object], stage: Stage) -> list[Side]:
+    makers = [each.connect_async if load is loads.in_tasks else each.connect for each in _both(stage)]
+    return [partial(worker.call, load, *arguments) for worker in stage.workers(*makers)]
+
+
+def _beside_sides(stage: Stage, *, is_leader: bool) -> list[Side]:
+    workers = stage.workers(*[each.beside(is_leader=is_leader) for each in _both(stage)])
+    return [partial(worker.call, loads.in_loop, "lock") for worker in workers]
 
 
 def _lock_beside(title: str, *, is_leader: bool) -> Measurement:
-    def sides(stage: Stage) -> list[Side]:
-        workers = stage.workers(*[each.beside(is_leader=is_leader) for each in _both(stage)])
-        return [partial(worker.call, loads.in_loop, "lock") for worker in workers]
-
-    return Measurement([title], sides).with_latency()
+    return Measurement([title], partial(_beside_sides, is_leader=is_leader), LOCK_SECONDS, model=STANDARD)
 
 
 def _control(stage: Stage) -> list[Side]:
@@ -186,20 +203,23 @@ def _contention(stage: Stage) -> list[Side]:
     return [partial(_contend, stage.workers(*[each.connect] * CONTENDERS)) for each in _both(stage)]
 
 
-def _lock_peer(peer: str, start: Callable[[Stage], Callable[[], object]], warm_up_seconds: float = 0) -> Measurement:
-    """Return a measurement that spends a quarter of each round on free locks, and the rest on a contended one."""
-
+def _lock_peer_sides(
+    start: Callable[[Stage], Callable[[], object]], warm_up_seconds: float, stage: Stage
+) -> list[Side]:
     def one_round(workers: Sequence[Worker], seconds: float) -> Figures:
         median, _ = workers[0].call(loads.in_loop, "lock", seconds / 4)
         return [median, *_contend(workers, seconds * 3 / 4)]
 
-    def sides(stage: Stage) -> list[Side]:
-        makers = CoordlibServers(stage).connect, start(stage)
-        ours, theirs = (partial(one_round, stage.workers(*[connect] * CONTENDERS)) for connect in makers)
-        if warm_up_seconds and not stage.is_quick:
-            theirs(warm_up_seconds)
-        return [ours, theirs]
+    makers = CoordlibServers(stage).connect, start(stage)
+    ours, theirs = (partial(one_round, stage.workers(*[connect] * CONTENDERS)) for connect in makers)
+    if warm_up_seconds and not stage.is_quick:
+        theirs(warm_up_seconds)
+    return [ours, theirs]
 
+
+def _lock_peer(peer: str, start: Callable[[Stage], Callable[[], object]], warm_up_seconds: float = 0) -> Measurement:
+    """Return a measurement that spends a quarter of each round on free locks, and the rest on a contended one."""
+    sides = partial(_lock_peer_sides, start, warm_up_seconds)
     return Measurement(["Lock and unlock", *_CONTENTION_TITLES], sides, 1, ("s", "/s", "s"), peer).with_peer_in_titles()
 
 
@@ -285,7 +305,7 @@ def _orders(other_way: str, stage: Stage) -> list[Side]:
     # Imported here, because it needs the web frameworks of the shop.
     from benchmarks.shop import open_shop
 
-    order = stage.enter_context(open_shop(stage.directory))
+    order = stage.enter_context(open_shop(stage))
     return [partial(loads.time_calls, partial(order, way)) for way in ("orders", other_way)]
 
 
@@ -301,7 +321,7 @@ def _popular_sides(operation: str, peers: Sequence[str], stage: Stage) -> list[S
     def side(way: str) -> Side:
         is_atomic = way == "coordlib"
         (callee,) = stage.workers(partial(Callee, address, stock, is_atomic))
-        port = stage.public_port(callee.call(Callee.port))
+        port = callee.call(Callee.port)
         if way == _WITH_ETCD:
             (caller,) = stage.workers(partial(CallerByHand, address, orders, EtcdServers(stage).address, port))
         else:
@@ -315,19 +335,20 @@ def _popular_sides(operation: str, peers: Sequence[str], stage: Stage) -> list[S
 
 
 def _popular(title: str, operation: str, peer: str = "plain commits") -> Measurement:
-    return Measurement([title], partial(_popular_sides, operation, [peer]), unit="/s", peer=peer).with_latency()
+    return Measurement([title], partial(_popular_sides, operation, [peer]), unit="/s", peer=peer)
+
+
+def _operation_sides(module: str, operations: Sequence[str], stage: Stage) -> list[Side]:
+    def one_round(worker: Worker, seconds: float) -> Figures:
+        return [worker.call(loads.in_loop, operation, seconds / len(operations))[0] for operation in operations]
+
+    # Imported here, because only these workers should load the peer's libraries.
+    return [partial(one_round, worker) for worker in import_module(module).start(stage)]
 
 
 def _operations(module: str, peer: str, titles: Mapping[str, str]) -> Measurement:
     """Return a measurement with a row for each operation in `titles`, using the clients that `module` starts."""
-
-    def one_round(worker: Worker, seconds: float) -> Figures:
-        return [worker.call(loads.in_loop, operation, seconds / len(titles))[0] for operation in titles]
-
-    def sides(stage: Stage) -> list[Side]:
-        # Imported here, because only these workers should load the peer's libraries.
-        return [partial(one_round, worker) for worker in import_module(module).start(stage)]
-
+    sides = partial(_operation_sides, module, list(titles))
     return Measurement(list(titles.values()), sides, OPERATION_SECONDS * len(titles), peer=peer)
 
 
@@ -349,7 +370,12 @@ _ON_LOOPBACK: Final = {
         _with_p99("Locked put with busy applications"), partial(_scene, loads.busy, "locked_put"), 3
     ),
     "get": Measurement(["Read the latest value"], _calls(loads.in_loop, "get"), 0.7),
-    "lock": Measurement(["Lock and unlock"], _calls(loads.in_loop, "lock")),
+    "lock": Measurement(["Lock and unlock"], _calls(loads.in_loop, "lock"), LOCK_SECONDS),
+    "paced-lock": Measurement(
+        [f"Lock around {loads.WORK_SECONDS * 1000:g} ms of work, with pauses"],
+        _calls(loads.lock_around_work),
+        LOCK_SECONDS,
+    ),
     "lock-no-wait": Measurement(
         ["Lock and background unlock (etcd waits)"], _calls(loads.in_loop, "lock_without_wait"), 1
     ),
@@ -372,12 +398,16 @@ _ON_LOOPBACK: Final = {
     "transfer": Measurement(["Two-database commit"], partial(_transfers, 1), peer="manual 2PC"),
     "transfers": Measurement(["Two-database commit, 8 threads"], partial(_transfers, 8), unit="/s", peer="manual 2PC"),
     "shop-by-hand": Measurement(
-        ["Order across two web services"], partial(_orders, "by-hand"), peer="manual 2PC"
+        ["Order across two web services"], partial(_orders, "by-hand"), ORDER_SECONDS, peer="manual 2PC"
     ).with_peer_in_titles(),
-    "shop": Measurement(["Order across two web services"], partial(_orders, "plain"), peer="plain commits"),
+    "shop": Measurement(
+        ["Order across two web services"], partial(_orders, "plain"), ORDER_SECONDS, peer="plain commits"
+    ),
     "shop-etcd": Measurement(
-        ["Order across two web services"], _orders_with_etcd, peer=_WITH_ETCD
+        ["Order across two web services"], _orders_with_etcd, ORDER_SECONDS, peer=_WITH_ETCD
     ).with_peer_in_titles(),
+    "one-row": _popular("Orders sharing one row", "one_row"),
+    "one-row-etcd": _popular("Orders sharing one row", "one_row", _WITH_ETCD).with_peer_in_titles(),
     "plain-query": Measurement(["A plain query on a registered engine"], _queries, peer="no coordlib"),
     "bulk": _operations(
         "benchmarks.bulk",
@@ -415,23 +445,25 @@ LOCK_PEERS: Final = {
 }
 
 POPULAR_ROWS: Final = {
-    "one-row": _popular("Orders sharing one row", "one_row"),
-    "one-row-etcd": _popular("Orders sharing one row", "one_row", _WITH_ETCD).with_peer_in_titles(),
-    "eight-rows": _popular("Orders sharing eight rows", "eight_rows"),
-    "locked-row": _popular("Orders sharing a row and a lock", "one_row_and_a_lock"),
-    "row-first": _popular("Orders that write before the call", "own_row_first"),
-    "row-last": _popular("Orders that write after the call", "own_row_last"),
+    "one-row-modelled": _ON_LOOPBACK["one-row"].under(STANDARD),
+    "one-row-etcd-modelled": _ON_LOOPBACK["one-row-etcd"].under(STANDARD),
+    "eight-rows": _popular("Orders sharing eight rows", "eight_rows").under(STANDARD),
+    "locked-row": _popular("Orders sharing a row and a lock", "one_row_and_a_lock").under(STANDARD),
+    "row-first": _popular("Orders that write before the call", "own_row_first").under(STANDARD),
+    "row-last": _popular("Orders that write after the call", "own_row_last").under(STANDARD),
 }
 
 MEASUREMENTS: Final = {
     **_ON_LOOPBACK,
+    **LOCK_PEERS,
     **{
-        f"{name}-network": _ON_LOOPBACK[name].with_latency()
-        for name in ("put", "get", "lock", "hand-over", "transfer-etcd")
+        f"{name}-modelled": _ON_LOOPBACK[name].under(STANDARD)
+        for name in ("put", "get", "lock", "paced-lock", "hand-over", "failover", "transfer-etcd", "shop", "shop-etcd")
     },
     "lock-beside-leader": _lock_beside("Lock from the leader's host", is_leader=True),
     "lock-beside-follower": _lock_beside("Lock from a follower's host", is_leader=False),
-    **LOCK_PEERS,
+    **{f"{name}-modelled": LOCK_PEERS[name].under(STANDARD) for name in ("lock-redis", "lock-postgresql")},
     **POPULAR_ROWS,
+    **{f"{name}-slow-disk": _ON_LOOPBACK[name].under(SLOW_DISK) for name in ("lock", "paced-lock")},
     "control": Measurement(["Control (the same put on both sides)"], _control, peer="coordlib"),
 }

@@ -24,7 +24,7 @@ from sqlalchemy.orm import Session
 
 import coordlib
 from benchmarks.clients import Etcd
-from benchmarks.network import HOST
+from benchmarks.model import HOST
 from coordlib.databases import SQLAlchemy
 
 __all__ = ["THREADS", "Callee", "Caller", "CallerByHand"]

@@ -13,32 +13,35 @@ import textwrap
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from statistics import median
 from typing import Final, Self
 
-from matplotlib.figure import Figure
-
 from benchmarks import plots
-from benchmarks.measurements import CONTENDERS, LOCK_PEERS, MEASUREMENTS, POPULAR_ROWS, Rounds
+from benchmarks.measurements import CONTENDERS, LOCK_PEERS, MEASUREMENTS, POPULAR_ROWS, Measurement, Rounds
+from benchmarks.model import SLOW_DISK, STANDARD, Model
 
-__all__ = ["PAGES", "RECORD", "ROOT", "Report", "Row", "heading"]
+__all__ = ["PAGES", "README_NAMES", "RECORD", "ROOT", "Record", "Report", "Row", "heading", "write_plot"]
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 PAGES: Final = ("README.md", "docs/start/comparison.md", "docs/reference/web-services.md")
 RECORD: Final = ROOT / "docs/assets/comparison.json"
 SUMMARY: Final = (
-    ("lock-redis", 0),
-    ("lock-postgresql", 0),
-    ("lock", 0),
-    ("lock-redis", 2),
-    ("failover", 0),
-    ("shop", 0),
-    ("shop-etcd", 0),
-    ("one-row", 0),
-    ("one-row-etcd", 0),
+    (("lock", "lock-redis", "lock-postgresql"), 0),
+    (("paced-lock",), 0),
+    (("lock-redis",), 2),
+    (("failover",), 0),
+    (("shop", "shop-etcd"), 0),
+    (("one-row", "one-row-etcd"), 0),
 )
-"""The rows that appear in the README, each as the name of a measurement and the index of one of its rows."""
+"""The lines of the README's table. Each has the names of its measurements, and the index of the row that it shows."""
+MODELLED_LOCKS: Final = ("lock", "paced-lock")
+README_NAMES: Final = (
+    *dict.fromkeys(name + suffix for suffix in ("", "-modelled") for names, _ in SUMMARY for name in names),
+    *(f"{name}-slow-disk" for name in MODELLED_LOCKS),
+)
+"""The measurements behind the README's table and the table of modelled locks."""
 
 _LINE: Final = "{:47} {:>9} {:>13} {:>7} {:>14}  {}"
 _COLOURS: Final = {"better": "#00897b", "tie": "#78858c", "-": "#78858c", "worse": "#e8710a"}
@@ -63,9 +66,10 @@ def _factor(ratio: float) -> float:
     return max(ratio, 1 / ratio)
 
 
-def heading(peer: str) -> str:
-    """Return the header line that is printed above the rows that compare coordlib with `peer`."""
-    return _LINE.format(f"Against {peer}", "coordlib", "peer", "ratio", "spread", "").rstrip()
+def heading(measurement: Measurement) -> str:
+    """Return the header that is printed above the rows of `measurement`."""
+    columns = _LINE.format(f"Against {measurement.peer}", "coordlib", "peer", "ratio", "spread", "").rstrip()
+    return f"Modelled: {measurement.model}\n{columns}" if measurement.model else columns
 
 
 @dataclass(frozen=True)
@@ -77,6 +81,9 @@ class Row:
 
     Attributes:
         noise: The largest factor by which the two sides of the control row have differed.
+        conditions: The `conditions` of the row's report.
+        model: The requested delays, if the row is modelled.
+        delays: The delays that were measured before and after each of its runs.
     """
 
     title: str
@@ -84,6 +91,9 @@ class Row:
     peer: str
     rounds: Rounds
     noise: float = 1
+    conditions: str = ""
+    model: Model | None = None
+    delays: Sequence[Model] = ()
 
     @property
     def ratios(self) -> list[float]:
@@ -133,35 +143,19 @@ def _markdown(lines: Iterable[Sequence[str]]) -> str:
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
-def _full_table(rows: Iterable[Row]) -> str:
-    lines = [["", "coordlib", "peer", "its result", "ratio", "coordlib is"], ["---", "---:", "---", *["---:"] * 3]]
-    for row in rows:
-        ours, theirs = (_with_range(side, partial(_figure, unit=row.unit)) for side in zip(*row.rounds, strict=True))
-        lines.append([row.title, ours, row.peer, theirs, _with_range(row.ratios, _ratio), row.verdict])
-    return _markdown(lines)
+def _median_round(rounds: Rounds) -> list[float]:
+    return sorted(rounds, key=lambda pair: pair[0] / pair[1])[len(rounds) // 2]
 
 
-def _summary_table(rows: Iterable[Row]) -> str:
-    lines = [["", "coordlib", "compared with", "its result"], ["---", "---:", "---", "---:"]]
-    for row in rows:
-        ours, theirs = row.figures()
-        lines.append([row.title, ours, row.peer, theirs])
-    return _markdown(lines)
-
-
-def _lock_table(peers: Iterable[Sequence[Row]]) -> str:
-    """Return a table with a line for each peer that has all three rows, below coordlib's medians over all of those."""
-    columns = ["lock and unlock", f"{CONTENDERS} processes sharing a lock", "their longest wait"]
-    measured = [rows for rows in peers if len(rows) == len(columns)]
-    lines = [["", *columns], ["---", *["---:"] * len(columns)]]
-    if measured:
-        medians = [
-            _figure(median(ours for row in column for ours, _ in row.rounds), column[0].unit)
-            for column in zip(*measured, strict=True)
-        ]
-        lines.append(["coordlib", *medians])
-    lines += ([rows[0].peer, *(row.figures()[1] for row in rows)] for rows in measured)
-    return _markdown(lines)
+def _delays_note(rows: Sequence[Row]) -> str:
+    """Return a sentence with the median delays that were measured under each model in `rows`, if there is any."""
+    parts = []
+    for model in dict.fromkeys(row.model for row in rows if row.model):
+        delays = [each for row in rows if row.model == model for each in row.delays]
+        round_trip_ms = median(each.round_trip_ms for each in delays)
+        sync_ms = median(each.sync_ms for each in delays)
+        parts.append(f"{model} (measured: {round_trip_ms:.2f} and {sync_ms:.2f} ms)")
+    return f"Modelled: {'; '.join(parts)}." if parts else ""
 
 
 @dataclass
@@ -171,94 +165,209 @@ class Report:
 
     Attributes:
         conditions: A sentence that describes the machine, the versions and the date.
-        rounds: The results of each row, keyed by its title.
+        rounds: The results of each row, by its key.
+        delays: For each modelled row, by its key, the delays that were measured before and after each of its runs.
     """
 
     conditions: str
     rounds: dict[str, Rounds] = field(default_factory=dict)
-
-    @classmethod
-    def read(cls, path: Path) -> Self:
-        return cls(**json.loads(path.read_text("utf-8")))
+    delays: dict[str, list[Model]] = field(default_factory=dict)
 
     @classmethod
     def summarising(cls, runs: Sequence[Report]) -> Self:
-        """Return a report that has one round for each of `runs`, made of that run's medians."""
-        rounds = {
-            title: [[median(side) for side in zip(*run.rounds[title], strict=True)] for run in runs]
-            for title in runs[0].rounds
-            if all(title in run.rounds for run in runs)
-        }
-        return cls(runs[0].conditions, rounds)
+        """Return a report that has one round for each of `runs`, namely the one with that run's median ratio."""
+        keys = [key for key in runs[0].rounds if all(key in run.rounds for run in runs)]
+        rounds = {key: [_median_round(run.rounds[key]) for run in runs] for key in keys}
+        delays = {key: [each for run in runs for each in run.delays[key]] for key in keys if key in runs[0].delays}
+        return cls(runs[0].conditions, rounds, delays)
+
+    def rows(self, measurements: Iterable[Measurement]) -> list[Row]:
+        """Return the rows of `measurements`, omitting any that have no results."""
+        control = self.rounds.get(MEASUREMENTS["control"].keys[0], [])
+        noise = max((_factor(ours / theirs) for ours, theirs in control), default=1)
+        return [
+            Row(
+                title=title.removesuffix(f", against {each.peer}"),
+                unit=unit,
+                peer=each.peer,
+                rounds=self.rounds[key],
+                noise=noise,
+                conditions=self.conditions,
+                model=each.model,
+                delays=self.delays.get(key, ()),
+            )
+            for each in measurements
+            for key, title, unit in zip(each.keys, each.titles, each.units, strict=True)
+            if key in self.rounds
+        ]
+
+
+def write_plot(rows: Sequence[Row], path: Path) -> None:
+    """Write a chart on a logarithmic scale, with a bar for each row's median ratio and a line for its spread."""
+
+    def x(cost: float) -> float:
+        return -max(-1, min(1, math.log(cost, _PLOT_FACTOR_MAX)))
+
+    def label(row: Row) -> str:
+        model = f", modelled {row.model.round_trip_ms:g} + {row.model.sync_ms:g} ms" if row.model else ""
+        return f"{row.title} ({row.peer}{model})"
+
+    figure = plots.new_figure(0.25 * len(rows) + 0.8)
+    axes = figure.add_subplot(xlim=(-1, 1), ylim=(len(rows), -1), axisbelow=True)
+    for y, row in enumerate(rows):
+        axes.barh(y, x(median(row.costs)), height=0.65, color=_COLOURS[row.verdict])
+        axes.hlines(y, x(row.costs[0]), x(row.costs[-1]), color="black", linewidth=1)
+    axes.set_yticks(range(len(rows)), [label(row) for row in rows], fontsize="small")
+    axes.set_xticks([x(cost) for cost in (4, 2, 1, 1 / 2, 1 / 4)], ["≥ 4 x", "2 x", "equal", "2 x", "≥ 4 x"])
+    axes.set_title("← the peer is better", loc="left", fontsize="medium")
+    axes.set_title("coordlib is better →", loc="right", fontsize="medium")
+    axes.grid(axis="x", alpha=0.3)
+    plots.save(figure, path)
+
+
+class _Block:
+    """
+    A generated block: one or more Markdown tables, followed by the conditions of their rows.
+
+    Args:
+        record: The source of the rows. A row that is older than others in the block is marked with daggers.
+        names: The measurements that the block shows.
+    """
+
+    def __init__(self, record: Record, names: Iterable[str]) -> None:
+        self.rows = record.rows(names)
+        used = {row.conditions for row in self.rows}
+        newest_first = dict.fromkeys(report.conditions for report in record.reports if report.conditions in used)
+        self._marks = {conditions: "†" * age for age, conditions in enumerate(newest_first)}
+
+    def mark(self, row: Row) -> str:
+        return self._marks[row.conditions]
+
+    def cost(self, row: Row) -> str:
+        """Return coordlib's time divided by the peer's. For a rate, that is the time per operation."""
+        cost = median(row.costs)
+        return (f"{cost:.0f}" if cost >= 10 else _ratio(cost)) + self.mark(row)
+
+    def text(self, *tables: Iterable[Sequence[str]]) -> str:
+        notes = [*(mark + conditions for conditions, mark in self._marks.items()), _delays_note(self.rows)]
+        return "\n\n".join([*map(_markdown, tables), textwrap.fill(" ".join(notes), 120)])
+
+
+def _full_table(record: Record, names: Iterable[str]) -> str:
+    block = _Block(record, names)
+    lines = [["", "coordlib", "peer", "its result", "ratio", "coordlib is"], ["---", "---:", "---", *["---:"] * 3]]
+    for row in block.rows:
+        ours, theirs = (_with_range(side, partial(_figure, unit=row.unit)) for side in zip(*row.rounds, strict=True))
+        lines.append(
+            [row.title + block.mark(row), ours, row.peer, theirs, _with_range(row.ratios, _ratio), row.verdict]
+        )
+    return block.text(lines)
+
+
+def _summary_table(record: Record) -> str:
+    block = _Block(record, (name for name in README_NAMES if MEASUREMENTS[name].model != SLOW_DISK))
+    lines = [["coordlib's time", "on one machine", "with a modelled network and disk"], ["---"] * 3]
+    for names, index in SUMMARY:
+        cells = [
+            [rows[index] for name in names if (rows := record.rows([name + suffix]))] for suffix in ("", "-modelled")
+        ]
+        title = MEASUREMENTS[names[0]].titles[index].partition(", against ")[0]
+        lines.append([title, *(", ".join(f"{block.cost(row)} x {row.peer}" for row in cell) for cell in cells)])
+    return block.text(lines)
+
+
+def _lock_tables(record: Record) -> str:
+    """Return a table with a line for each peer, and one that compares with etcd under each model."""
+    peers = [["lock", "lock-contended"], *([name] for name in LOCK_PEERS)]
+    operations = [[name, f"{name}-modelled", f"{name}-slow-disk"] for name in MODELLED_LOCKS]
+    block = _Block(record, dict.fromkeys(chain(*peers, *operations)))
+    alignment = ["---", "---:", "---:", "---:"]
+    columns = ["lock and unlock", f"{CONTENDERS} processes sharing a lock", "their longest wait"]
+    by_peer = [["coordlib's time divided by that of", *columns], alignment]
+    for rows in map(record.rows, peers):
+        if len(rows) == len(columns):
+            by_peer.append([rows[0].peer, *map(block.cost, rows)])
+    columns = ["one machine", f"modelled: {STANDARD}", f"modelled: {SLOW_DISK}"]
+    by_model = [["divided by etcd's", *columns], alignment]
+    for rows in map(record.rows, operations):
+        if len(rows) == len(columns):
+            by_model.append([rows[0].title, *(_with_range(row.ratios, _ratio) + block.mark(row) for row in rows)])
+    return block.text(by_peer, by_model)
+
+
+def _names_under(model: Model | None) -> list[str]:
+    return [name for name, measurement in MEASUREMENTS.items() if measurement.model == model]
+
+
+_TABLES: Final[Mapping[str, Callable[[Record], str]]] = {
+    "summary": _summary_table,
+    "locks": _lock_tables,
+    "table": partial(_full_table, names=_names_under(None)),
+    "modelled": partial(_full_table, names=_names_under(STANDARD)),
+    "popular": partial(_full_table, names=POPULAR_ROWS),
+}
+
+
+@dataclass
+class Record:
+    """
+    A list of reports, newest first.
+
+    Each row comes from the newest report that has it, so that some rows can be published without measuring them all.
+    """
+
+    reports: list[Report]
+
+    @classmethod
+    def read(cls, path: Path) -> Self:
+        reports = []
+        for fields in json.loads(path.read_text("utf-8"))["reports"]:
+            delays = {key: [Model(**each) for each in measured] for key, measured in fields["delays"].items()}
+            reports.append(Report(fields["conditions"], fields["rounds"], delays))
+        return cls(reports)
+
+    def write(self, path: Path) -> None:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(json.dumps(asdict(self)) + "\n", "utf-8")
 
     def rows(self, names: Iterable[str] = MEASUREMENTS) -> list[Row]:
         """Return the rows of the named measurements, omitting any that have no results."""
-        control = self.rounds.get(MEASUREMENTS["control"].titles[0], [])
-        noise = max((_factor(ours / theirs) for ours, theirs in control), default=1)
-        return [
-            Row(title.removesuffix(f", against {each.peer}"), unit, each.peer, self.rounds[title], noise)
-            for each in (MEASUREMENTS[name] for name in names)
-            for title, unit in zip(each.titles, each.units, strict=True)
-            if title in self.rounds
-        ]
+        found = []
+        for name in names:
+            candidates = (report.rows([MEASUREMENTS[name]]) for report in self.reports)
+            found += next(filter(None, candidates), [])
+        return found
 
     def missing(self) -> list[str]:
         """Return the names of the measurements that have no results."""
         return [name for name in MEASUREMENTS if not self.rows([name])]
 
-    def _blocks(self) -> Mapping[str, str]:
-        etcd = self.rows(["lock", "lock-contended"])
-        return {
-            "summary": _summary_table(rows[index] for name, index in SUMMARY if (rows := self.rows([name]))),
-            "locks": _lock_table([etcd, *(self.rows([name]) for name in LOCK_PEERS)]),
-            "table": _full_table(self.rows()),
-            "popular": _full_table(self.rows(POPULAR_ROWS)),
-        }
+    def updated(self, newest: Report) -> Record:
+        """Return a record that starts with `newest`, and omits the results that are replaced or no longer measured."""
+        (control,) = MEASUREMENTS["control"].keys
+        wanted = {key for each in MEASUREMENTS.values() for key in each.keys} - {control, *newest.rounds}
+        reports = [newest]
+        for report in self.reports:
+            if kept := wanted & report.rounds.keys():
+                # Each report keeps its own control row, on which the verdicts of its other rows depend.
+                rounds = {key: value for key, value in report.rounds.items() if key in kept or key == control}
+                delays = {key: value for key, value in report.delays.items() if key in kept}
+                reports.append(Report(report.conditions, rounds, delays))
+                wanted -= kept
+        return Record(reports)
 
     def fill(self, page: str) -> str:
         """Return the text of `page` with its generated tables replaced by these results."""
-        blocks = self._blocks()
         return re.sub(
             r"(<!-- measured: (?!failover )(\w+) -->).*?(<!-- end -->)",  # `make failover` fills its own block
-            lambda found: f"{found[1]}\n\n{blocks[found[2]]}\n\n{textwrap.fill(self.conditions, 120)}\n\n{found[3]}",
+            lambda found: f"{found[1]}\n\n{_TABLES[found[2]](self)}\n\n{found[3]}",
             page,
             flags=re.S,
         )
 
-    def plot(self) -> Figure:
-        """Return a chart on a logarithmic scale, with a bar for each row's median ratio and a line for its spread."""
-
-        def x(cost: float) -> float:
-            return -max(-1, min(1, math.log(cost, _PLOT_FACTOR_MAX)))
-
-        rows = self.rows()
-        figure = plots.new_figure(0.25 * len(rows) + 0.8)
-        axes = figure.add_subplot(xlim=(-1, 1), ylim=(len(rows), -1), axisbelow=True)
-        for y, row in enumerate(rows):
-            axes.barh(y, x(median(row.costs)), height=0.65, color=_COLOURS[row.verdict])
-            axes.hlines(y, x(row.costs[0]), x(row.costs[-1]), color="black", linewidth=1)
-        axes.set_yticks(range(len(rows)), [f"{row.title} ({row.peer})" for row in rows])
-        axes.set_xticks([x(cost) for cost in (4, 2, 1, 1 / 2, 1 / 4)], ["≥ 4 x", "2 x", "equal", "2 x", "≥ 4 x"])
-        axes.set_title("← the peer is better", loc="left")
-        axes.set_title("coordlib is better →", loc="right")
-        axes.grid(axis="x", alpha=0.3)
-        return figure
-
-    def write(self, path: Path) -> None:
-        """Write the results to `path` as JSON, and the plot to an SVG file next to it."""
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(json.dumps(asdict(self)) + "\n", "utf-8")
-        plots.save(self.plot(), path.with_suffix(".svg"))
-
     def publish(self) -> None:
-        """
-        Write the results into the documentation.
-
-        Earlier rows are kept only if they were measured under the same conditions.
-        """
-        recorded = self.read(RECORD)
-        kept = recorded.rounds if recorded.conditions == self.conditions else {}
-        report = Report(self.conditions, kept | self.rounds)
-        report.write(RECORD)
+        """Write the results into the documentation."""
+        self.write(RECORD)
+        write_plot(self.rows(), RECORD.with_suffix(".svg"))
         for page in (ROOT / name for name in PAGES):
-            page.write_text(report.fill(page.read_text("utf-8")), "utf-8")
+            page.write_text(self.fill(page.read_text("utf-8")), "utf-8")

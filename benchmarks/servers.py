@@ -23,16 +23,25 @@ from typing import Any, Final, Generic, TypeVar
 
 import redis
 
-from benchmarks.network import HOST
+from benchmarks.model import HOST
 from coordlib.errors import StartError
 from coordlib.testing.databases import DatabaseServer, ServerMissing, postgresql_binaries
 from coordlib.testing.ports import free_port
 from coordlib.testing.programs import require_program
 from coordlib.testing.servers import TemporaryServers
 
-__all__ = ["RedisServer", "ReplicatedRedis", "ZooKeeperEnsemble", "ZooKeeperServer", "peer_versions", "wait_for"]
+__all__ = [
+    "RedisServer",
+    "ReplicatedRedis",
+    "ZooKeeperEnsemble",
+    "ZooKeeperServer",
+    "etcd_problem",
+    "peer_versions",
+    "wait_for",
+]
 
 READY_SECONDS_MAX: Final = 60
+OLDEST_MAINTAINED_ETCD: Final = (3, 5)
 ZOOKEEPER_JAR: Final = Path("/usr/share/java/zookeeper.jar")
 """Where Debian installs ZooKeeper. The jar's manifest names the libraries that it needs."""
 
@@ -215,6 +224,15 @@ def _version(*command: str | Path) -> str:
     except FileNotFoundError:
         output = ""
     return found[0] if (found := re.search(r"\d+(\.\d+)+", output)) else "missing"
+
+
+def etcd_problem() -> str:
+    """Return the reason why figures for the etcd on the PATH must not be published, or an empty string."""
+    version = _version("etcd", "--version")
+    if version != "missing" and tuple(map(int, version.split("."))) >= OLDEST_MAINTAINED_ETCD:
+        return ""
+    oldest = ".".join(map(str, OLDEST_MAINTAINED_ETCD))
+    return f"--publish needs a maintained etcd, but etcd is {version}: put {oldest} or later first on the PATH"
 
 
 def peer_versions() -> str:

@@ -14,7 +14,7 @@ from fastapi import FastAPI
 from pydantic import TypeAdapter
 
 import coordlib
-from benchmarks.network import HOST
+from benchmarks.model import HOST
 from benchmarks.orders import Order, order_of
 from benchmarks.stage import CoordlibServers, Stage, Worker
 from coordlib.testing.ports import free_port

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import coordlib
 from benchmarks.clients import AsyncCoordlib, AsyncEtcd, Coordlib, Etcd
-from benchmarks.network import Echo, Relay, ping
+from benchmarks.model import HOST, SAME_HOST
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.testing.etcd import EtcdCluster, EtcdServer, etcd_command, free_ports
 from coordlib.testing.ports import free_port
@@ -27,8 +27,6 @@ from examples.demo.hosts import kill_member, member_pids
 __all__ = ["CoordlibServers", "EtcdServers", "Servers", "Stage", "Worker", "cpu_seconds", "peak_memory_mb"]
 
 ANSWER_SECONDS_MAX: Final = 90
-CALIBRATION_ROUNDS: Final = 3
-CALIBRATION_SECONDS: Final = 0.2
 
 
 def cpu_seconds(pid: int) -> float:
@@ -107,33 +105,28 @@ class Worker:
 
 
 class Stage(ExitStack):
-    """The temporary directory and the processes of a measurement. Both are cleaned up when the `with` block exits."""
+    """
+    The temporary directory and the processes of a measurement. Both are cleaned up when the `with` block exits.
 
-    def __init__(self, *, is_quick: bool = False) -> None:
+    Args:
+        is_modelled: Whether this process runs under a `Model`. Servers then listen on all addresses of the model's
+            private network, and databases are reached over TCP, because the model does not delay Unix sockets.
+    """
+
+    def __init__(self, *, is_quick: bool = False, is_modelled: bool = False) -> None:
         super().__init__()
         self.is_quick = is_quick
+        self.is_modelled = is_modelled
+        self.listen_host = "0.0.0.0" if is_modelled else HOST
         self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="coordlib-bench-")))
-        self._relay: Worker | None = None
-
-    def add_latency(self) -> None:
-        """Add `network.ROUND_TRIP_SECONDS` to all connections to the servers that are started from now on."""
-        self._relay, echo = self.workers(Relay, Echo)
-        port = echo.call(Echo.port)
-        ports = port, self.public_port(port)
-        for _ in range(CALIBRATION_ROUNDS):
-            direct, relayed = (ping(each, CALIBRATION_SECONDS)[0] for each in ports)
-            self._relay.call(Relay.calibrate, relayed - direct)
-
-    def public_port(self, port: int) -> int:
-        """Return the port through which other processes reach the server that listens on `port`."""
-        return port if self._relay is None else int(self._relay.call(Relay.expose, port))
 
     def start_postgresql(self) -> str:
         """Start a PostgreSQL server that syncs its writes, and return its connection string."""
-        server = self.enter_context(PostgreSQLServer(max_prepared_transactions=100))
-        if self._relay is None:
-            return server.dsn()
-        return f"{server.dsn()} host=127.0.0.1 port={self._relay.call(Relay.expose, server.socket)}"
+        if not self.is_modelled:
+            return self.enter_context(PostgreSQLServer(max_prepared_transactions=100)).dsn()
+        port = free_port()
+        server = self.enter_context(PostgreSQLServer(max_prepared_transactions=100, listen_addresses=HOST, port=port))
+        return f"{server.dsn()} host={HOST} port={port}"
 
     def workers(self, *makers: Callable[[], object]) -> list[Worker]:
         """Start a worker for each function in `makers`, concurrently, and wait until all of them are ready."""
@@ -169,17 +162,16 @@ class CoordlibServers:
     """
 
     def __init__(self, stage: Stage) -> None:
-        ports = {name: free_port() for name in ("n1", "n2", "n3")}
+        self._ports = {name: free_port() for name in ("n1", "n2", "n3")}
         secret = generate_secret(os.urandom)
-        members = {name: f"tcp://127.0.0.1:{stage.public_port(port)}" for name, port in ports.items()}
+        members = {name: f"tcp://{HOST}:{port}" for name, port in self._ports.items()}
         parent = Path(tempfile.mkdtemp(dir=stage.directory))
         self.directories = {name: parent / name for name in members}
-        self._binds = {name: f"tcp://127.0.0.1:{port}" for name, port in ports.items()}
         self._stage = stage
         self._starts: dict[str, Callable[[], object]] = {}
         for name, directory in self.directories.items():
             stage.callback(kill_member, directory)
-            bind = self._binds[name]
+            bind = f"tcp://{stage.listen_host}:{self._ports[name]}"
             self._starts[name] = partial(
                 _start_member, node=name, members=members, bind=bind, secret=secret, data_dir=directory
             )
@@ -202,9 +194,10 @@ class CoordlibServers:
         self.applications.update(zip(names, workers, strict=True))
 
     def beside(self, *, is_leader: bool) -> Callable[[], Coordlib]:
-        """Return a function that creates a client on a member's host, so that only the others are behind the relay."""
+        """Return a function that creates a client on a member's host, so that a model delays only the others."""
         leader = self.leader()
-        endpoint = next(bind for name, bind in self._binds.items() if (name == leader) == is_leader)
+        port = next(port for name, port in self._ports.items() if (name == leader) == is_leader)
+        endpoint = f"tcp://{SAME_HOST}:{port}"
         return partial(Coordlib, {**self.address, "endpoints": [endpoint]})  # the member tells it about the others
 
     def pids(self) -> list[int]:
@@ -225,19 +218,15 @@ class CoordlibServers:
 
 
 class _StagedEtcdCluster(EtcdCluster):
-    """An `EtcdCluster` whose servers are reached through their public ports, both by clients and by each other."""
+    """An `EtcdCluster` whose servers listen for clients on the stage's `listen_host`."""
 
     def __init__(self, stage: Stage) -> None:
         peer_ports = free_ports(3)
-        public_ports = [stage.public_port(port) for port in peer_ports]
         self.servers = []
-        self.direct_addresses: dict[str, str] = {}  # by public address
-        for number, peer_port in enumerate(peer_ports):
-            client_port = free_port()
-            command = etcd_command(number, "data", public_ports, f"http://127.0.0.1:{client_port}")
-            command.append(f"--listen-peer-urls=http://127.0.0.1:{peer_port}")  # overrides the public port
-            address = f"127.0.0.1:{stage.public_port(client_port)}"
-            self.direct_addresses[address] = f"127.0.0.1:{client_port}"
+        for number, port in enumerate(free_ports(3)):
+            address = f"{HOST}:{port}"
+            command = etcd_command(number, "data", peer_ports, f"http://{address}")
+            command.append(f"--listen-client-urls=http://{stage.listen_host}:{port}")  # overrides the earlier option
             self.servers.append(EtcdServer(command, address, free_port(), str(stage.directory)))
 
 
@@ -254,9 +243,9 @@ class EtcdServers:
         self.address = self._leader.address
 
     def beside(self, *, is_leader: bool) -> Callable[[], Etcd]:
-        """Return a function that creates a client on a server's host, which reaches that server without the relay."""
+        """Return a function that creates a client on a server's host, which reaches that server without a delay."""
         server = self._leader if is_leader else self._follower
-        return partial(Etcd, self._cluster.direct_addresses[server.address])
+        return partial(Etcd, server.address.replace(HOST, SAME_HOST))
 
     def pids(self) -> list[int]:
         return [server.pid for server in self._cluster.servers]

@@ -23,7 +23,7 @@ from typing import Final
 from benchmarks.failover.systems import SYSTEMS, System
 from benchmarks.failover.trial import LockUser, Outcome, ServerFault, run_trial
 from benchmarks.report import ROOT
-from benchmarks.servers import peer_versions
+from benchmarks.servers import etcd_problem, peer_versions
 from benchmarks.stage import Stage
 
 __all__ = ["PAGE", "fill", "main", "table"]
@@ -125,6 +125,8 @@ def main() -> int:
         parser.error(f"there is no {unknown[0]!r}: choose from {', '.join(SYSTEMS)}")
     if options.publish and (options.names or options.trials < TRIALS):
         parser.error(f"--publish needs all systems and at least {TRIALS} trials")
+    if options.publish and (problem := etcd_problem()):
+        parser.error(problem)
     conditions = textwrap.fill(_conditions(), 120) if options.publish else ""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the servers are stopped
     results = _run([SYSTEMS[name] for name in dict.fromkeys(options.names or SYSTEMS)], options.trials)

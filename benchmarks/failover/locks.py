@@ -24,7 +24,7 @@ from redis.sentinel import Sentinel
 
 import coordlib
 from benchmarks.clients import SESSION_SECONDS
-from benchmarks.network import HOST
+from benchmarks.model import HOST
 
 __all__ = [
     "ANSWER_SECONDS_MAX",

@@ -17,7 +17,7 @@ import redis
 
 from benchmarks.failover.locks import SERVICE, AdvisoryLock, CoordlibLock, EtcdLock, KazooLock, RedisLock, SentinelLock
 from benchmarks.failover.trial import FAILOVER_SECONDS, Deployment, ServerFault
-from benchmarks.network import HOST
+from benchmarks.model import HOST
 from benchmarks.servers import RedisServer, ReplicatedRedis, ZooKeeperEnsemble, wait_for
 from benchmarks.stage import CoordlibServers, Stage
 from coordlib.testing.databases import DatabaseServer, PostgreSQLServer

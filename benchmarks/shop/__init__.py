@@ -16,19 +16,39 @@ import json
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection
-from pathlib import Path
 from typing import Final
 
-from examples.shop.programs import COMMANDS, create_databases, database_server, running
+from benchmarks.model import HOST
+from benchmarks.stage import CoordlibServers, Stage
+from coordlib.testing.databases import PostgreSQLServer
+from examples.shop.programs import COMMANDS, create_databases, running
 
 __all__ = ["open_shop"]
 
 ORDER: Final = json.dumps({"customer": "ada", "sku": "apple", "quantity": 1}).encode()
 
 
+def _remote_variables(stage: Stage) -> dict[str, str]:
+    """
+    Start a cluster, and return the variables that make the shop reach both it and its databases over TCP.
+
+    A model does not delay Unix sockets, so a service with its own member would be closer to coordlib than to etcd.
+    PostgreSQL can keep its default port, because the model's network is private.
+    """
+    address = CoordlibServers(stage).address
+    return {
+        "PGHOST": HOST,
+        "COORDLIB_MODE": "client",
+        "COORDLIB_CLUSTER": address["cluster"],
+        "COORDLIB_MEMBERS": ",".join(f"n{number}={each}" for number, each in enumerate(address["endpoints"], 1)),
+        "COORDLIB_SECRET": address["secret"],
+    }
+
+
 @contextmanager
-def open_shop(directory: Path) -> Iterator[Callable[[str, int], None]]:
+def open_shop(stage: Stage) -> Iterator[Callable[[str, int], None]]:
     """Run the shop. Yield a function that places one order in a given way."""
+    directory = stage.directory
     commands = {
         **COMMANDS,
         "orders": COMMANDS["orders"].replace("shop.", "benchmarks.shop."),
@@ -42,10 +62,11 @@ def open_shop(directory: Path) -> Iterator[Callable[[str, int], None]]:
         if response.status != 201:
             raise RuntimeError(f"/{way} failed: {text!r}\n{(directory / 'log').read_text()}")
 
-    with database_server() as server:
+    variables = _remote_variables(stage) if stage.is_modelled else {}
+    with PostgreSQLServer(max_prepared_transactions=100, listen_addresses=HOST if stage.is_modelled else "") as server:
         create_databases(server, {"apple": 10**9})
         with (
-            running(server, directory, commands, directory / "log") as programs,
+            running(server, directory, commands, directory / "log", variables) as programs,
             closing(HTTPConnection("127.0.0.1", programs["orders"].port, timeout=60)) as connection,
         ):
             yield order

@@ -10,7 +10,7 @@ import pytest
 from benchmarks.failover.__main__ import PAGE, fill, table
 from benchmarks.failover.systems import SYSTEMS
 from benchmarks.failover.trial import Check, LockUser, Outcome, ServerFault, judge, run_trial
-from benchmarks.report import RECORD, Report
+from benchmarks.report import RECORD, Record
 from benchmarks.stage import Stage
 from coordlib.testing.databases import ServerMissing
 from tests.support.database_servers import IS_REQUIRED
@@ -83,4 +83,4 @@ def test_the_published_table_reports_void_trials_and_survives_the_other_benchmar
     page = fill(PAGE.read_text("utf-8"), table({("Redis", ServerFault.KILL_ALL): outcomes}))
     assert "| all are killed and restarted | Redis | 3 | 1 | 2 | 1 | 40 ms |" in page
     assert "never got the lock: 1 for Redis" in page
-    assert Report.read(RECORD).fill(page) == page
+    assert Record.read(RECORD).fill(page) == page
