@@ -9,8 +9,11 @@ from copy import copy
 from dataclasses import replace
 from typing import Any, Final
 
+from coordlib.api.admin.members import _MembersBase
 from coordlib.api.base import ABSENT, NOT_GIVEN
 from coordlib.api.locks.acquisition import Acquisition
+from coordlib.api.locks.inspection import break_gen, locked_gen
+from coordlib.api.locks.spec import lock_spec
 from coordlib.api.maps.base import _MapBase
 from coordlib.api.maps.sequential import _SequentialBase
 from coordlib.config.model import Timing
@@ -643,6 +646,25 @@ class ScenarioRunner(Assertions):
             raise ScenarioError(f"{words[0]} has no grant")
         self._begin(self._up(operation.process.name), grant.release_gen(), name)
 
+    def do_locked(self, words: list[str], options: dict[str, str], name: str) -> None:
+        """`locked n1 lock [as q1]`: start a linearizable query of whether a lock is held."""
+        process = self._up(words[0])
+        self._begin(process, locked_gen(lock_spec(process.client, words[1])), name)
+
+    def do_seize(self, words: list[str], options: dict[str, str], name: str) -> None:
+        """`seize n1 lock [as s1]`: start breaking a lock by force."""
+        process = self._up(words[0])
+        self._begin(process, break_gen(lock_spec(process.client, words[1]), timeout=None, force=True), name)
+
+    # -- membership
+
+    def do_add_member(self, words: list[str], options: dict[str, str], name: str) -> None:
+        """`add-member n1 n4 [as m1]`: start adding a member. It is never started, so the change does not finish."""
+        process = self._up(words[0])
+        added = {words[1]: f"memory://{words[1]}"}
+        change = _MembersBase(process.client)._change_gen(add=added, remove=(), learner=False, timeout=0)
+        self._begin(process, change, name)
+
     # -- snapshots
 
     def do_snapshot(self, words: list[str], options: dict[str, str]) -> None:
@@ -723,4 +745,7 @@ class ScenarioRunner(Assertions):
         )
 
 
-_NAMED: Final = {*("append", "put", "insert", "swap-value", "delete", "read", "acquire", "release", "keep", "copy")}
+_NAMED: Final = {
+    *("append", "put", "insert", "swap-value", "delete", "read"),
+    *("acquire", "release", "locked", "seize", "add-member", "keep", "copy"),
+}
