@@ -87,6 +87,12 @@ class Operator:
         """Stop making random changes, and start making every machine a voter."""
         self._is_restoring = True
 
+    def resume(self) -> None:
+        """Make random changes again, after `is_done` has become True."""
+        self.is_done = False
+        self._is_restoring = False
+        self._world.after(self._stream.randint(1, STEP_MS_MAX), self._step)
+
     def _step(self) -> None:
         machines = [self._world.member(name) for name in self._world.members]
         known = [self._membership, *(machine.kernel.membership for machine in machines)]

@@ -148,6 +148,11 @@ class Plan:
     total_ms: int = TOTAL_MS
     shards: int = 1
 
+    @property
+    def has_early_releases(self) -> bool:
+        """Whether the release of a lock can return before its commit."""
+        return self.reads_by_lease and self.members > 1 and not self.has_etcd
+
     def world_settings(self) -> dict[str, Any]:
         """Return the keyword arguments for `World`."""
         names = "members timings tunings limits network disk clock is_sealed reads_by_lease segment_size_bytes"

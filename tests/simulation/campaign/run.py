@@ -1,5 +1,5 @@
 """
-Run one seed through its four phases.
+Run one seed through its phases.
 
 1. Safety: the cluster forms, applications start, and the planned faults are injected. All guarantees must hold, but
    operations may fail. Some runs also change the membership, and those changes must complete once the faults stop.
@@ -10,6 +10,8 @@ Run one seed through its four phases.
    Applications must keep working (see `minority.py`). In some runs, members first move to other addresses.
 4. Healing: everything is repaired again and all data is read back. All members must have the same state, and the
    history must be linearizable.
+5. Releases: if the release of a lock can return before its commit, faults are aimed at that moment, in a cluster that
+   is otherwise idle (see `release_faults.py`).
 """
 
 from __future__ import annotations
@@ -44,6 +46,7 @@ from tests.simulation.campaign.etcd_invariants import EtcdInvariants
 from tests.simulation.campaign.membership_changes import Operator
 from tests.simulation.campaign.minority import PIECE_MS_MAX, FaultyMinority
 from tests.simulation.campaign.plan import FORMING_MS, Plan, draw_plan
+from tests.simulation.campaign.release_faults import ReleaseFaults
 from tests.simulation.campaign.report import FAULTS_MIN, LEADER_CHANGES_MIN, Report
 from tests.simulation.campaign.sharded_run import ShardedRun
 from tests.simulation.campaign.workloads import Workload
@@ -140,6 +143,8 @@ class _Run:
             if len(self.world.members) >= 3:
                 self._check_minority()
             self._finish()
+            if plan.has_early_releases and plan.faults:
+                self._check_releases()
             return self._report()
 
     def _process_ended(self, process: Process) -> None:
@@ -297,18 +302,37 @@ class _Run:
         world, workload = self.world, self.workload
         workload.stop()
         self._await(QUIET_MS_MAX, "the applications do not finish their work", lambda: workload.is_quiet)
-        is_settled = partial(self.invariants.is_settled, world)
-        self._await(QUIET_MS_MAX, "the states of the members do not become equal", is_settled)
-        self._check()
-        self.invariants.finish(world.up_members)
-        for process in world.processes.values():
-            self._check_events(process)
+        self._check_final_state()
         reader = Choices(self.plan.seed).stream("reader").choice(world.up_clients)
         self._run_to_end(reader, workload.finish(reader))
         self._check()
         if world.now < self.plan.total_ms:
             self._run_until(self.plan.total_ms)
         self.verdict = workload.judge()
+
+    def _check_final_state(self) -> None:
+        world = self.world
+        is_settled = partial(self.invariants.is_settled, world)
+        self._await(QUIET_MS_MAX, "the states of the members do not become equal", is_settled)
+        self._check()
+        self.invariants.finish(world.up_members)
+        for process in world.processes.values():
+            self._check_events(process)
+
+    def _check_releases(self) -> None:
+        world = self.world
+        faults = ReleaseFaults(world, self.injector, self.invariants.releases)
+        faults.run(self._check)
+        if self.plan.has_operator:
+            self.operator.resume()
+            faults.run(self._check)
+            self._restore_members()
+        self._await(
+            QUIET_MS_MAX,
+            "the members do not drop their copies of releases",
+            lambda: not any(member.service.witness.copies for member in world.up_members),
+        )
+        self._check_final_state()
 
     # -- steps -------------------------------------------------------------------------------------------------------
 

@@ -8,7 +8,7 @@ Each fault affects either one shard or all of them. Members are added and remove
 interrupted command can leave the shards of a real cluster with different members.
 
 Once the faults have stopped, the shard leaders must be spread evenly across the members. This is checked twice: first
-with one member down, and then with all members running.
+with one member down, and then with all members running. At the end, faults are aimed at releases in shard 0.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import Process, World
 from tests.simulation.campaign.membership_changes import Operator
 from tests.simulation.campaign.plan import FORMING_MS, Plan
+from tests.simulation.campaign.release_faults import ReleaseFaults
 from tests.simulation.campaign.report import FAULTS_MIN, OPERATIONS_MIN, Report
 from tests.simulation.campaign.workloads.cross_shard import CrossShardWorkload
 from tests.simulation.checks.invariants import Invariants
@@ -112,6 +113,14 @@ class _PreShardingClient(ClientProcess):
     def _send(self, out: Actions, links: Links) -> None:
         out.sends = {name: [(0, message) for _, message in sends] for name, sends in out.sends.items()}
         super()._send(out, links)
+
+
+class _OneShardClient(ClientProcess):
+    """A client that keeps all of its maps and locks on the shard to which it is connected."""
+
+    @property
+    def shard_count(self) -> int:
+        return 1
 
 
 class ShardedRun:
@@ -282,6 +291,8 @@ class ShardedRun:
         self._is_finishing = True
         for client in self.world.up_clients:
             client.crash()
+        if self._plan.has_early_releases and self._plan.faults:
+            self._check_releases()
         shards = list(zip(self._worlds, self._observers, self._injectors, strict=True))
         self._await(
             "liveness",
@@ -292,6 +303,15 @@ class ShardedRun:
             observer.finish(world.up_members)
             for member in world.up_members:
                 self._check_events(injector, member)
+
+    def _check_releases(self) -> None:
+        """Aim faults at the releases of two new clients of shard 0, and then stop those clients."""
+        world = self.world
+        clients = [_OneShardClient(world, name, list(world.members.values()), world.group) for name in ("c8", "c9")]
+        world.processes.update({client.name: client for client in clients})
+        ReleaseFaults(world, self._injectors[0], self._observers[0].releases).run(self._step)
+        for client in clients:
+            client.crash()
 
     def _members_with_lost_data(self) -> list[tuple[int, str]]:
         """Return (shard, name) for each member that has lost data and has not recovered it yet."""

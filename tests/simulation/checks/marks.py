@@ -56,6 +56,10 @@ SOMETIMES: dict[str, str] = {
     "lock_handed_over": "a lock passed from a dead or released holder to a waiter",
     "lock_delay_ended": "a lock's delay elapsed after its holder had died",
     "lock_holder_died": "a session ended while it held a lock",
+    "release_returned_early": "the release of a lock returned before its commit",
+    "query_waited_for_release": "a leader held a query back until a release that had returned was applied",
+    "release_recovered_by_new_leader": "a new leader appended a release of which it had only a copy",
+    "forgotten_release_seen": "a released lock looked held, because the new leader had restarted since the release",
     **{f"minority_{kind}": f"applications kept working despite {kind} in a minority" for kind in MINORITY_KINDS},
     **{
         during_snapshot(number): f"{command.name} was applied while a snapshot was being taken"

@@ -111,8 +111,12 @@ class Task:
         self.steps = 0
         self.detached: list[Request] = []  # requests that continue in the background
 
+    @property
+    def began_ms(self) -> int:
+        return self.began_ns // 1_000_000
+
     def __str__(self) -> str:
-        began = f"begun at {self.began_ns // 1_000_000} ms"
+        began = f"begun at {self.began_ms} ms"
         return f"{self.service} {self.what} by {self.client} ({began}, {self.outcome} {self.error or self.result!r})"
 
     def record_steps(self, generator: OpGen[Any]) -> OpGen[Any]:

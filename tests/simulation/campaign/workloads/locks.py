@@ -3,6 +3,7 @@ A workload in which locks are acquired, used to guard writes, released and lost.
 
 It checks three guarantees: two processes never believe that they hold the same lock at the same time, fencing tokens
 increase, and guarded data is never overwritten with an older token. Only the first depends on bounded clock drift.
+It also reports what it sees after each release to `checks.releases`.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from coordlib.operations.special_requests import Expiry
 from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workloads.base import Outcome, Service, Task, Worker, WorkloadEnv
 from tests.simulation.campaign.workloads.rotating_keys import Key, RotatingKeys
+from tests.simulation.checks.releases import Release, ReleaseChecker
 from tests.simulation.locks import acquire_gen, attempt_gen
 
 __all__ = ["Hold", "Locks"]
@@ -46,7 +48,6 @@ class Hold:
         self.grant = grant
         self.uses = uses  # the number of uses left before the release
         self.until_ms = 0  # time of the next use
-        self.is_released = False  # whether the cluster has confirmed the release
         self.was_lost = False
         self.was_paused = False
         self.was_suspended = False
@@ -84,6 +85,14 @@ class Locks(Service):
         # lock -> the highest token that a guarded write has stored
         self._accepted: defaultdict[str, int] = defaultdict(int)
         self._withdrawals: list[Request] = []
+        self._releases: dict[int, Release] = {}  # those that the cluster has confirmed, by token
+        # For each early release, the time at which it returned. `judge` adds these to the history.
+        self._early_returns: list[tuple[Task, Release, int]] = []
+
+    @property
+    def _release_checker(self) -> ReleaseChecker:
+        checker: ReleaseChecker = self.env.world.observer.releases
+        return checker
 
     # -- acquiring ---------------------------------------------------------------------------------------------------
 
@@ -296,12 +305,12 @@ class Locks(Service):
     def _write_guarded(self, hold: Hold, stream: RandomStream, then: Callable[[], None]) -> None:
         env, name, token = self.env, hold.grant.name, hold.grant.token
         floor = self._accepted[name]
-        is_late = hold.is_released
+        release = self._releases.get(token)
 
         def ended(task: Task) -> None:
             if task.outcome is Outcome.DONE:
-                if is_late:
-                    env.fail("guards", f"{task} was accepted, but its grant was already released")
+                if release is not None:
+                    self._release_checker.saw_grant(release, task, task.began_ms)
                 if task.result is not False:  # False means that a compare-and-set failed and wrote nothing
                     if token < floor:
                         before = f"{floor} was accepted before it began"
@@ -309,7 +318,7 @@ class Locks(Service):
                     self._accepted[name] = max(self._accepted[name], token)
             elif isinstance(task.error, LockLost):
                 env.marks.hit("stale_write_refused" if hold.was_lost else "guard_refused")
-                if not is_late:
+                if release is None:
                     self._expect_lost(hold, task, "a guarded write is refused")
             if not hold.worker.is_ended:
                 then()
@@ -344,16 +353,21 @@ class Locks(Service):
     def _release(self, hold: Hold, stream: RandomStream) -> None:
         env, worker = self.env, hold.worker
         name, token = hold.grant.name, hold.grant.token
+        release = self._release_checker.begin(env.world, hold.grant.session.session_id, token)
 
         def ended(task: Task) -> None:
-            hold.is_released = task.outcome is Outcome.DONE and task.result and not task.detached
             self._holds_by_worker.get(worker, {}).pop(hold, None)
             holds = self._holds[name]
             if hold in holds:
                 holds.remove(hold)
             worker.outstanding -= 1
             if task.outcome is Outcome.DONE and not task.detached:
-                if task.result or hold.grant.session.state < SessionState.LOST:
+                if task.result:
+                    self._release_checker.confirm(release)
+                    self._releases[token] = release
+                if release.is_early:
+                    self._early_returns.append((task, release, env.time_ns()))
+                elif task.result or hold.grant.session.state < SessionState.LOST:
                     task.record_result({"ok": task.result})
                 else:
                     # The holder considers its session lost, but the cluster may still count the lock as held.
@@ -397,6 +411,7 @@ class Locks(Service):
     def _read_info(self, worker: Worker, key: Key) -> None:
         env, name = self.env, key.name
         floor = self._token
+        released = self._releases.copy()
 
         def ended(task: Task) -> None:
             key.operation_ended(task, is_read=True)
@@ -405,6 +420,9 @@ class Locks(Service):
             info: LockInfo = task.result
             if not info.token:
                 return
+            if info.token in released:
+                may_be_stale = not env.are_reads_current
+                self._release_checker.saw_grant(released[info.token], task, task.began_ms, may_be_stale=may_be_stale)
             if info.token not in self._tokens and info.token <= floor:
                 env.marks.hit("lock_held_by_an_unknown_acquire")
 
@@ -450,6 +468,13 @@ class Locks(Service):
             self._check_guarded_value("the final read", name, token, self._accepted[name])
         for name in self._names.all:
             yield from self._check_free(worker, client, name)
+
+    def judge(self) -> None:
+        """Complete the early releases in the history. A forgotten one lasts until the log has ended its grant."""
+        for task, release, return_ns in self._early_returns:
+            assert release.ended_ms is not None  # `read_back` has acquired every lock
+            ended_ns = (release.ended_ms + 1) * 1_000_000
+            self.env.history.ok(task.token, {"ok": True}, ended_ns if release.is_forgotten else return_ns)
 
     def _check_free(self, worker: Worker, client: str, name: str) -> OpGen[None]:
         """Check that the lock can be acquired once the sessions of dead processes have expired."""
