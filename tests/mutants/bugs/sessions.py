@@ -153,10 +153,10 @@ MUTANTS = (
         "tests/simulation/test_minority.py::test_applications_keep_working_while_a_minority_is_faulty",
         [
             Edit(
-                "coordlib.node.client.kernel:ClientKernel.collect",
-                "self.out.send(session.member, Requests(",
-                "self.out.send(_mutant_hit(self.host_member) if self.host_member in self._connected "
-                "else session.member, Requests(",
+                "coordlib.node.client.kernel:ClientKernel._send_batch",
+                "member = self.session.member",
+                "member = _mutant_hit(self.host_member) if self.host_member in self._connected "
+                "else self.session.member",
             )
         ],
     ),
