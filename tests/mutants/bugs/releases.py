@@ -18,14 +18,14 @@ MUTANTS = (
         Seeds(1),
         [
             Edit(
-                "coordlib.node.client.early_releases:EarlyReleases.begin",
+                "coordlib.node.client.witnessed_releases:WitnessedReleases.begin",
                 "set(ticket.members)\n        self._commit_due_ms",
                 "_mutant_hit({self.leader})\n        self._commit_due_ms",
             ),
             Edit(
                 "coordlib.node.client.kernel:ClientKernel._send_batch",
                 "member = self.session.member",
-                "member = self.session._early_releases.leader = self.session.member",
+                "member = self.session._witnessed_releases.leader = self.session.member",
             ),
         ],
     ),
