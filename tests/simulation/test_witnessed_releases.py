@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from itertools import combinations
 
 import pytest
 
@@ -113,3 +114,24 @@ def test_closing_waits_for_the_commit_of_an_early_release() -> None:
         caller = sim.start("caller", lock_and_close)
         sim.run_until(lambda: caller.is_done, seconds=10)
     assert caller.result == [1, 0]
+
+
+@pytest.mark.parametrize("outage_seconds", [3, 60])
+def test_closing_waits_for_a_new_leader_to_commit_a_release_or_warns(outage_seconds: int) -> None:
+    def lock_and_close(cluster: coordlib.Cluster) -> float:
+        with cluster.lock("x"):
+            for one, other in combinations(sim.members, 2):
+                sim.cut(one, other)
+        began = sim.now
+        sim.after(outage_seconds, sim.heal)
+        cluster.close(timeout=10)
+        return sim.now - began
+
+    with Simulation() as sim:
+        sim.world.set_surroundings(NETWORK, DISK)
+        sim.run(5)
+        caller = sim.start("caller", lock_and_close)
+        sim.run_until(lambda: caller.is_done, seconds=20)
+        events = [event.name for event in sim.world.processes["caller"].events]
+    assert caller.result > 3
+    assert ("lock.release-late" in events) == (outage_seconds == 60)

@@ -13,7 +13,7 @@ from coordlib.machine.locks import NAMES_MAX, Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.transactions import Transactions
-from coordlib.node.member.requests import QUIET_COMMANDS_MAX
+from coordlib.node.member.requests import CONTENTION_MAX, QUIET_COMMANDS_MAX
 from coordlib.node.member.witness import COPIES_MAX
 from coordlib.node.release_tickets import ReleaseTicket
 from coordlib.wire.messages import ReplyStatus, RequestKind, WireRequest
@@ -118,6 +118,22 @@ def test_the_entries_ahead_of_a_release_decide_whether_it_is_accepted(
     for sequence, command in enumerate(unapplied, 1):
         member.command(member.other, sequence, command)
     assert member.accepts_release() == is_accepted
+
+
+def test_the_leader_declines_releases_for_as_long_as_the_commands_of_several_sessions_overlap() -> None:
+    member = Member()
+    third = member.open()
+    for sequence in range(1, CONTENTION_MAX):
+        member.command(member.other, sequence, put())
+        member.command(third, sequence, put())
+        member.apply()
+    member.command(third, CONTENTION_MAX, Locks.acquire.encode(b"gate"))
+    member.apply()
+    assert ReplyStatus.TICKET not in [reply.status for reply in member.replies().values()]
+    for sequence in range(CONTENTION_MAX, 2 * CONTENTION_MAX):
+        member.command(member.other, sequence, put())
+        member.apply()
+    assert member.accepts_release()
 
 
 def test_the_leader_declines_a_release_that_follows_the_expiry_of_its_session() -> None:
