@@ -98,14 +98,15 @@ def test_snapshots_and_new_log_files_on_slow_disks_cause_no_election() -> None:
 
 
 @pytest.mark.slow
-def test_large_writes_and_their_snapshots_cost_no_lock() -> None:
+@pytest.mark.parametrize("seed", range(2))
+def test_large_writes_and_their_snapshots_cost_no_lock(seed: int) -> None:
     """A large snapshot needs a sync for each mebibyte, on top of those of the log."""
 
     def write_gen(writer: ClientProcess) -> OpGen[None]:
         while True:
             yield from _MapBase(writer, "large")._put_gen(writer.name, bytes(900_000))
 
-    with application(segment_size_bytes=SEGMENT_SIZE) as app:
+    with application(seed, segment_size_bytes=SEGMENT_SIZE) as app:
         writers = [app.world.start_client(f"writer{number}") for number in range(3)]
         slow_down(app.world.up_members, 1000)
         loops = [writer.start_operation(write_gen(writer)) for writer in writers]
