@@ -264,13 +264,18 @@ class _Run:
             process.kill()
         self.injector.heal()
 
+        def recorded_endpoint(member: MemberProcess) -> str | None:
+            # A member that replays its log can pass through a time when `name` was removed, and not yet added again.
+            record = member.machine.kind(MemberRegistry).records().get(name)
+            return None if record is None else record.endpoint
+
         def is_recorded() -> bool:
-            return all(p.machine.kind(MemberRegistry).records()[name].endpoint == endpoint for p in world.up_members)
+            return all(recorded_endpoint(member) == endpoint for member in world.up_members)
 
         def is_unaware_leader() -> bool:
             # The log has no address for a founder, so only another leader can tell that its address is new.
             member = world.member(name)
-            return member.is_leader and not member.machine.kind(MemberRegistry).records()[name].endpoint
+            return member.is_leader and recorded_endpoint(member) == ""
 
         self._await(QUIET_MS_MAX, f"the move of {name} is not recorded", lambda: is_recorded() or is_unaware_leader())
         if is_recorded():
