@@ -236,6 +236,14 @@ def test_a_leader_that_reaches_only_etcd_hands_over(fleet: EphemeralMembers) -> 
     fleet.put(second, 1)
 
 
+def test_a_successor_that_has_been_cut_off_for_as_long_hands_over_without_another_wait(fleet: EphemeralMembers) -> None:
+    first, _, third, _, _ = (fleet.launch() for _ in range(5))
+    fleet.isolate(first.name)
+    fleet.isolate(third.name)
+    fleet.until(lambda: third.is_leader)
+    assert fleet.run(1500, lambda: not third.is_leader)  # it checks once a second
+
+
 def test_a_membership_change_is_refused_with_an_explanation(fleet: EphemeralMembers) -> None:
     with pytest.raises(UsageError, match="Start or stop a process"):
         ask(
