@@ -17,7 +17,7 @@ from coordlib.node.member.requests import CONTENTION_MAX, QUIET_COMMANDS_MAX
 from coordlib.node.member.witness import COPIES_MAX
 from coordlib.node.release_tickets import ReleaseTicket
 from coordlib.wire.messages import ReplyStatus, RequestKind, WireRequest
-from tests.support.harnesses.leader import Leader, put
+from tests.support.harnesses.leader import TTL_MS, Leader, put
 
 MEMBERS = ("n1", "n2", "n3")
 LOCK = b"door"
@@ -105,8 +105,8 @@ def test_the_leader_declines_a_release_whose_lock_has_changed(command: bytes) ->
 @pytest.mark.parametrize(
     ("unapplied", "is_accepted"),
     [
-        pytest.param([put()] * (QUIET_COMMANDS_MAX - 1), True, id="a few writes"),
-        pytest.param([put()] * QUIET_COMMANDS_MAX, False, id="many writes"),
+        pytest.param([put()] * 3, True, id="a few writes"),
+        pytest.param([put()] * 4, False, id="many writes"),
         pytest.param([put(bytes(10_000))], False, id="a large write"),
         pytest.param([Locks.seize.encode(LOCK)], False, id="a forced break"),
     ],
@@ -117,6 +117,14 @@ def test_the_entries_ahead_of_a_release_decide_whether_it_is_accepted(
     member = Member()
     for sequence, command in enumerate(unapplied, 1):
         member.command(member.other, sequence, command)
+    assert member.accepts_release() == is_accepted
+
+
+@pytest.mark.parametrize(("count", "is_accepted"), [(QUIET_COMMANDS_MAX - 1, True), (QUIET_COMMANDS_MAX, False)])
+def test_commands_without_a_session_count_towards_the_backlog(count: int, is_accepted: bool) -> None:
+    member = Member()
+    for number in range(count):
+        member.ask(RequestKind.COMMAND, Sessions.open.encode(b"nonce %010d" % number, TTL_MS, "worker"))
     assert member.accepts_release() == is_accepted
 
 
