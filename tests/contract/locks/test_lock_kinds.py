@@ -51,6 +51,7 @@ def test_a_multilock_takes_all_or_none_with_one_command(cluster: coordlib.Cluste
     before = settled_entries(cluster)
     with cluster.multilock(["b", "a", "b"]) as grant:
         assert cluster.lock("a").info().token == cluster.lock("b").info().token == grant.token
+    assert not cluster.lock("a").locked()  # unlike `entries`, this waits for the commit of the release
     assert entries(cluster) == before + 2
 
 
