@@ -29,7 +29,7 @@ def test_the_undo_frees_only_the_lease_that_it_acquired(
             assert run(holder, _LeaseBase(holder, "a")._acquire_gen("holder", 600))
         session = rival.kernel.session
         with monkeypatch.context() as patch:
-            patch.setattr(session, "receive", lambda replies, now: None)
+            patch.setattr(session, "receive", lambda replies, now, member: None)
             attempt = rival.start_operation(_LeaseBase(rival, "a")._acquire_gen("rival", 600))
             world.run(TIMEOUT_MS if loses_session else 100)
             assert isinstance(attempt.error, IndeterminateError) == loses_session
