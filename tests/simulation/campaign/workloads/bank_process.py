@@ -60,6 +60,7 @@ VAULT_NAMES: Final = (b"vault-0", b"vault-1")
 VAULT_SECONDS: Final = 0.5
 SERVICE: Final = "desk"
 UNREGISTER_SHARE: Final = 0.03
+RESOLVE_SHARE: Final = 0.05
 TIME_EVERY_MS: Final = 5000
 FORGET_AFTER_MS: Final = 300
 PAUSED_MS: Final = 50
@@ -130,6 +131,7 @@ class BankProcess:
         self.request_timeout_ms = worker.process.timing.request_timeout_ms
         self.stream = stream = worker.stream(bank.env, "bank process")
         self._vault_stream = worker.stream(bank.env, "bank vaults")
+        self._resolve_stream = worker.stream(bank.env, "bank resolves")
         settings = self.settings = bank.settings
         self.is_ended = False
         self.transfers: dict[bytes, Transfer] = {}  # unfinished transactions of this process
@@ -585,6 +587,10 @@ class BankProcess:
             else:
                 self._change_book(tx, transfer, leg)
         tx.change = buffer.change(has_branches=bool(tx.participants))
+        will_prepare = transfer.keys and any(leg.kind == "book" and leg.amount for leg in transfer.plan)
+        if will_prepare and self._resolve_stream.random() < RESOLVE_SHARE:
+            # Imitate a recovery agent that takes this process for dead. Its abort races with the decision.
+            self._start(self._request_gen(RequestKind.COMMAND, Transactions.resolve.encode(tx.gtid)))
         think_ms = self.stream.choice((0, 0, 5, 100))
         if think_ms:
             yield Pause(think_ms / 1000)
