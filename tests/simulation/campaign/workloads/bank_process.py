@@ -589,7 +589,7 @@ class BankProcess:
         tx.change = buffer.change(has_branches=bool(tx.participants))
         will_prepare = transfer.keys and any(leg.kind == "book" and leg.amount for leg in transfer.plan)
         if will_prepare and self._resolve_stream.random() < RESOLVE_SHARE:
-            # Imitate a recovery agent that takes this process for dead. Its abort races with the decision.
+            # Imitate a recovery agent that believes this process has died. Its abort races with the decision.
             self._start(self._request_gen(RequestKind.COMMAND, Transactions.resolve.encode(tx.gtid)))
         think_ms = self.stream.choice((0, 0, 5, 100))
         if think_ms:
