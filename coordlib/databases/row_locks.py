@@ -123,7 +123,7 @@ def locking_rows() -> AbstractContextManager[object]:
     PostgreSQL closes a connection that holds such locks once it has been idle for 60 seconds, unless you have set
     `idle_in_transaction_session_timeout`.
 
-    Locked tables are a provisional feature: they may change in any minor release.
+    Locked tables are an experimental feature: they may change in any minor release.
 
     Raises:
         ConfigError: No tables are named, or a read in the block is not at READ COMMITTED.

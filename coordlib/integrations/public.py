@@ -46,7 +46,7 @@ def defer_until_commit(library: LibraryName, /, *others: LibraryName) -> None:
     memory, and is lost if the process is killed or the broker is down. A failure to publish it is logged, and does not
     undo the commit. Waiting for a task's result inside its transaction raises `UsageError`.
 
-    This function is provisional: it may change in any minor release.
+    This function is experimental: it may change in any minor release.
 
     Args:
         library: One of "celery", "rq", "dramatiq", "huey" and "django-mail".

@@ -299,7 +299,7 @@ class Transaction(_TransactionBase):
                 `coordlib.databases.Branch`.
             using: Your own connection of the resource's driver, which must not be in a transaction. By default the
                 resource provides one. The sessions and connections of an ORM also join without being enlisted, but
-                that feature is provisional, whereas this method is stable.
+                that feature is experimental, whereas this method is stable.
 
         Raises:
             UsageError: The resource is not registered, or cannot be combined with the rest of the transaction.

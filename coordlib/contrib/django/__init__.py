@@ -151,7 +151,7 @@ def register_databases() -> None:
 
     From then on, hooks also get the `threading.local` objects whose import paths are in `COORDLIB_THREAD_LOCALS`,
     and the tables in `COORDLIB_LOCKED_TABLES` are locked as described in docs/reference/row-locks.md. Locked tables
-    are a provisional feature: they may change in any minor release.
+    are an experimental feature: they may change in any minor release.
 
     Raises:
         ConfigError: One of these settings is invalid.

@@ -61,7 +61,7 @@ class Django(AliasResource):
         with cluster.transaction():
             Reservation.objects.create(sku="apple")
 
-    Implicit joining is a provisional feature: it relies on patches, and it may change in any minor release.
+    Implicit joining is an experimental feature: it relies on patches, and it may change in any minor release.
 
     Args:
         name: The name of the resource, which must be the same in every process that uses this database, and different

@@ -73,7 +73,7 @@ class SQLAlchemy(EngineResource[Session]):
             session.add(Order(number="o-1"))
             session.commit()
 
-    Implicit joining is a provisional feature: it relies on patches, and it may change in any minor release.
+    Implicit joining is an experimental feature: it relies on patches, and it may change in any minor release.
 
     The stable alternative is `Transaction.enlist`. It returns a new `Session` that is committed and closed at the end
     of the block, whose objects do not expire, and whose `rollback()` aborts the whole transaction.
@@ -84,7 +84,7 @@ class SQLAlchemy(EngineResource[Session]):
             mysqlclient. Any other engine raises `ConfigError` when it is used inside a transaction. So does a
             connection to MySQL or MariaDB at REPEATABLE READ, so pass `isolation_level="READ COMMITTED"` there.
         locked_tables: The mapped classes or `Table` objects whose rows are locked before they are read by key, in any
-            request that may write and in `locking_rows` blocks. See docs/reference/row-locks.md. This is a provisional
+            request that may write and in `locking_rows` blocks. See docs/reference/row-locks.md. This is an experimental
             feature: it may change in any minor release.
         early_listeners: Pass True to accept `after_commit` listeners, which run at the provisional commit. They should
             pass their work to `Cluster.on_commit`. By default, committing such a session in a transaction raises
@@ -165,7 +165,7 @@ class AsyncSQLAlchemy(EngineResource[NoReturn], AsyncResource[NoReturn, "AsyncSe
 
     Args:
         engine: An engine for PostgreSQL with psycopg or asyncpg.
-        locked_tables: As for `SQLAlchemy`, and also provisional.
+        locked_tables: As for `SQLAlchemy`, and also experimental.
         finish_via: As for `SQLAlchemy`. The key `dbname` also works with asyncpg.
         options: `is_durable` and `idle_max`, as for `PostgreSQL`.
     """
