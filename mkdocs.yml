@@ -19,7 +19,8 @@ theme:
   font: false  # the site loads nothing from other hosts
   favicon: assets/icon.svg
   icon: {logo: material/vector-triangle}
-  features: [navigation.tabs, navigation.sections, navigation.footer, content.code.copy, search.highlight]
+  features:
+    [navigation.tabs, navigation.sections, navigation.footer, content.code.copy, content.tabs.link, search.highlight]
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
@@ -37,6 +38,8 @@ markdown_extensions:
   - md_in_html
   - pymdownx.highlight
   - pymdownx.superfences
+  - pymdownx.tabbed: {alternate_style: true}
+  - sane_lists  # a list keeps its first number
   - toc: {permalink: true, toc_depth: 3}
 
 plugins:
@@ -69,6 +72,7 @@ nav:
       - Overview: index.md
       - Only locks: start/only-locks.md
       - start/tutorial.md
+      - start/before-production.md
       - Example shop: start/shop.md
       - start/applications.md
       - start/migrating.md

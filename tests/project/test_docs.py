@@ -1,7 +1,8 @@
 """
 Run every Python block in the documentation. See docs/internals/testing.md for how to write such blocks.
 
-The blocks of a page run in order, as one module, in an empty directory. Tracebacks show the page's line numbers.
+The blocks of a page run in order, as one module, in an empty directory. Those with the label "With asyncio:" form a
+second module. Tracebacks show the page's line numbers.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import AsyncExitStack, ExitStack, closing
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -39,6 +40,7 @@ pytest_plugins = ["pytester"]
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = {path: path.read_text("utf-8") for path in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))}
 BLOCK = re.compile(r"^ *(?:```py(?:thon)?\b[^\n]*|<!-- test)\n(.*?)^ *(?:```|-->)$", re.M | re.S)
+ASYNCIO_LABEL = "With asyncio:\n\n"
 FILE_NAME = re.compile(r"# ([\w/]+\.py)\b")
 SHOP = {
     f"# {path.relative_to(ROOT / 'examples')}\n{path.read_text('utf-8')}"
@@ -190,6 +192,11 @@ def test_the_code_blocks_of_a_page_run(
             fixture=request.getfixturevalue,
             printed=printed,
         )
+        asyncio_namespace: dict[str, Any] = {"coordlib": coordlib}
+        if ASYNCIO_LABEL in PAGES[page]:
+            async_stack = AsyncExitStack()
+            asyncio_namespace["cluster"] = runner.run(async_stack.enter_async_context(coordlib.AsyncCluster.local()))
+            stack.callback(lambda: runner.run(async_stack.aclose()))
         for block in BLOCK.finditer(PAGES[page]):
             source = dedent(block[1])
             if source in SHOP or OTHER_SYSTEM.match(source) or source.startswith(("# abort.py", "# test_visits.py")):
@@ -199,5 +206,6 @@ def test_the_code_blocks_of_a_page_run(
                 continue
             source = "\n" * PAGES[page].count("\n", 0, block.start(1)) + source
             code = compile(source, page, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
-            if coroutine := eval(code, vars(module)):
+            namespace = asyncio_namespace if PAGES[page].endswith(ASYNCIO_LABEL, 0, block.start()) else vars(module)
+            if coroutine := eval(code, namespace):
                 runner.run(coroutine)

@@ -1,4 +1,4 @@
-"""Run the web services in the README and in the guide for each stack as printed, in separate processes."""
+"""Run the web services in the README and in the guides as printed, in separate processes."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ import httpx
 import psycopg
 import pytest
 
+import coordlib
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.testing.ports import free_port
 from tests.support.database_servers import running
@@ -51,8 +52,10 @@ urlpatterns = [path("orders/<int:cents>", place_order)]
     "sqlalchemy": {
         "models.py": """
 from sqlalchemy import BigInteger, Column, create_engine, orm
+from sqlalchemy.ext.asyncio import create_async_engine
 
 engine = create_engine("postgresql+psycopg:///orders")
+async_engine = create_async_engine(engine.url)
 Session = orm.sessionmaker(engine)
 
 class Order(orm.declarative_base()):
@@ -63,11 +66,12 @@ class Order(orm.declarative_base()):
     },
     "drivers": {},
 }
-COMMANDS = {
-    "django": "django runserver --noreload --settings shop.settings",
-    "sqlalchemy": "uvicorn shop.web:app --port",
-    "drivers": "flask --app shop.web run --port",
-}
+SERVICES = [  # the guide, and the command that runs one of its examples
+    ("django", "django runserver --noreload --settings shop.settings"),
+    ("sqlalchemy", "uvicorn shop.web:app --port"),
+    ("sqlalchemy", "uvicorn shop.async_web:app --port"),
+    ("drivers", "flask --app shop.web run --port"),
+]
 
 
 def _is_listening(port: int) -> bool:
@@ -98,7 +102,7 @@ class Laptop:
         text = (ROOT / page).read_text("utf-8")
         for name, source in re.findall(r"^```python\n# ([\w/]+\.py)[^\n]*\n(.*?)^```", text, re.M | re.S):
             # By default, httpx would give up after 5 s, long before the transaction does.
-            patient = source.replace("httpx.Client(", f"httpx.Client(timeout={TIMEOUT_SECONDS}, ")
+            patient = re.sub(r"httpx\.\w*Client\(", rf"\g<0>timeout={TIMEOUT_SECONDS}, ", source)
             with (directory / name).open("a") as file:
                 file.write(re.sub("800[01]", lambda found: str(self.ports[found[0]]), patient))
 
@@ -141,8 +145,10 @@ def test_the_two_services_in_the_readme_commit_together(laptop: Laptop, tmp_path
     assert customer == "ada"
 
 
-@pytest.mark.parametrize("stack", COMMANDS)
-def test_the_service_in_a_guide_works_as_a_callee_and_as_a_caller(stack: str, laptop: Laptop, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("stack", "command"), SERVICES)
+def test_the_service_in_a_guide_works_as_a_callee_and_as_a_caller(
+    stack: str, command: str, laptop: Laptop, tmp_path: Path
+) -> None:
     (tmp_path / "shop").mkdir()
     for name, source in {"__init__.py": "", **EXISTING_FILES[stack]}.items():
         (tmp_path / "shop" / name).write_text(source)
@@ -154,10 +160,38 @@ def test_the_service_in_a_guide_works_as_a_callee_and_as_a_caller(stack: str, la
     url = f"http://127.0.0.1:{port}/orders"
     too_large_for_billing = 2**40
 
-    with laptop.serving(COMMANDS[stack], port, tmp_path):
+    with laptop.serving(command, port, tmp_path):
         assert laptop.run(tmp_path / "abort.py").stderr.endswith("aborted on purpose\n")
         assert httpx.post(f"{url}/{too_large_for_billing}", timeout=TIMEOUT_SECONDS).status_code == 500
         order = int(httpx.post(f"{url}/7", timeout=TIMEOUT_SECONDS).json()["order"])
         until(lambda: not laptop.query("postgres", "TABLE pg_prepared_xacts"))
 
     assert laptop.query("orders", "TABLE orders") == laptop.query("billing", "TABLE charges") == [(order, 7)]
+
+
+@pytest.mark.parametrize("module", ["sweeper", "async_sweeper"])
+def test_the_leaders_loop_outlives_a_lost_leadership_and_a_database_restart(
+    module: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def expect_a_sweep() -> None:
+        laptop.query("orders", "INSERT INTO reservations VALUES ('yesterday')")
+        until(lambda: not laptop.query("orders", "TABLE reservations"))
+
+    (tmp_path / "shop").mkdir()
+    monkeypatch.setenv("COORDLIB_LOCAL_DIR", str(tmp_path / ".coordlib"))
+    with running(PostgreSQLServer) as server, coordlib.Cluster.from_env() as cluster:
+        laptop = Laptop(server, tmp_path / ".coordlib")
+        laptop.copy_files("docs/guide/frameworks.md", tmp_path)
+        laptop.query("postgres", "CREATE DATABASE orders")
+        laptop.query("orders", "CREATE TABLE reservations (expires timestamptz)")
+        election = cluster.election("sweeper")
+
+        with laptop.serving(f"uvicorn shop.{module}:app --port", laptop.ports["8000"], tmp_path):
+            expect_a_sweep()
+            first_leader = election.leader()
+            cluster.lock("coordlib.election.sweeper").break_()
+            until(lambda: election.leader() not in (None, first_leader))
+            expect_a_sweep()
+            server.restart()
+            expect_a_sweep()
+        assert election.leader() is None
