@@ -133,9 +133,6 @@ nav:
       - reference/stability.md
       - reference/tested.md
       - reference/changelog.md
-      - Earlier releases:
-          - reference/history.md
-          - Excluded workers in 0.4.0: operate/excluded-workers.md
       - Python API: []
   - Internals:
       - internals/architecture.md

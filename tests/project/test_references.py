@@ -54,8 +54,6 @@ def test_every_command_and_option_mentioned_in_prose_exists(capsys: pytest.Captu
     """Commands in prose may omit arguments, as in `coordlib move --to`, so they are checked against `--help`."""
     parser = _parser()
     for name, text in PAGES.items():
-        if name == "docs/reference/history.md":
-            continue  # it also names the commands of earlier versions
         for words, rest in set(re.findall(r"`coordlib((?: [a-z][a-z-]*)+)([^`]*)`", text)):
             with pytest.raises(SystemExit, match="0"):
                 parser.parse_args([*words.split(), "--help"])
