@@ -21,7 +21,7 @@ from benchmarks.loads import Figures
 from benchmarks.model import SLOW_DISK, STANDARD, Model
 from benchmarks.stage import CoordlibServers, EtcdServers, Servers, Stage, Worker, cpu_seconds
 
-__all__ = ["CONTENDERS", "LOCK_PEERS", "MEASUREMENTS", "POPULAR_ROWS", "Measurement", "Results", "Rounds"]
+__all__ = ["CONTENDERS", "LOCK_PEERS", "MEASUREMENTS", "Measurement", "Results", "Rounds"]
 
 Side = Callable[[float], Figures]
 """A function that runs one round for the given number of seconds, and returns a figure for each row."""
@@ -444,7 +444,7 @@ LOCK_PEERS: Final = {
     "lock-zookeeper": _lock_peer("ZooKeeper", locks.start_zookeeper, JAVA_WARM_UP_SECONDS),
 }
 
-POPULAR_ROWS: Final = {
+_POPULAR_ROWS: Final = {
     "one-row-modelled": _ON_LOOPBACK["one-row"].under(STANDARD),
     "one-row-etcd-modelled": _ON_LOOPBACK["one-row-etcd"].under(STANDARD),
     "eight-rows": _popular("Orders sharing eight rows", "eight_rows").under(STANDARD),
@@ -463,7 +463,7 @@ MEASUREMENTS: Final = {
     "lock-beside-leader": _lock_beside("Lock from the leader's host", is_leader=True),
     "lock-beside-follower": _lock_beside("Lock from a follower's host", is_leader=False),
     **{f"{name}-modelled": LOCK_PEERS[name].under(STANDARD) for name in ("lock-redis", "lock-postgresql")},
-    **POPULAR_ROWS,
+    **_POPULAR_ROWS,
     **{f"{name}-slow-disk": _ON_LOOPBACK[name].under(SLOW_DISK) for name in ("lock", "paced-lock")},
     "control": Measurement(["Control (the same put on both sides)"], _control, peer="coordlib"),
 }

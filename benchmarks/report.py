@@ -19,14 +19,14 @@ from statistics import median
 from typing import Final, Self
 
 from benchmarks import plots
-from benchmarks.measurements import CONTENDERS, LOCK_PEERS, MEASUREMENTS, POPULAR_ROWS, Measurement, Rounds
+from benchmarks.measurements import CONTENDERS, LOCK_PEERS, MEASUREMENTS, Measurement, Rounds
 from benchmarks.model import SLOW_DISK, STANDARD, Model
 
 __all__ = ["PAGES", "README_NAMES", "RECORD", "ROOT", "Record", "Report", "Row", "heading", "write_plot"]
 
 ROOT: Final = Path(__file__).resolve().parent.parent
-PAGES: Final = ("README.md", "docs/start/comparison.md", "docs/reference/web-services.md")
-RECORD: Final = ROOT / "docs/assets/comparison.json"
+PAGES: Final = ("README.md", "benchmarks/README.md", "docs/start/comparison.md")
+RECORD: Final = ROOT / "benchmarks/comparison.json"
 SUMMARY: Final = (
     (("lock", "lock-redis", "lock-postgresql"), 0),
     (("paced-lock",), 0),
@@ -304,7 +304,6 @@ _TABLES: Final[Mapping[str, Callable[[Record], str]]] = {
     "locks": _lock_tables,
     "table": partial(_full_table, names=_names_under(None)),
     "modelled": partial(_full_table, names=_names_under(STANDARD)),
-    "popular": partial(_full_table, names=POPULAR_ROWS),
 }
 
 
