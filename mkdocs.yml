@@ -136,6 +136,7 @@ nav:
       - Python API: []
   - Internals:
       - internals/architecture.md
+      - internals/terms.md
       - internals/divergence.md
       - internals/transaction-protocol.md
       - internals/formats.md
