@@ -68,7 +68,7 @@ def main() -> None:
         inventory, billing = cluster.service("inventory"), cluster.service("billing")
         orders = cluster.map("orders")
 
-        # The function is retried after a conflict with another transaction, at most three times.
+        # The function is retried after a conflict with another transaction, until its timeout expires.
         @cluster.transactional(timeout=5)
         def place(order: str, pieces: int, price: int) -> None:
             inventory.take(pieces)
