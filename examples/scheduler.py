@@ -3,29 +3,47 @@ A scheduler that runs in three processes, using an election, a semaphore and `on
 
 The leader puts jobs into a map and sends the daily report. All processes work on the jobs, but at most two at a time.
 The first leader is killed halfway through. Its successor creates the remaining jobs, and does not send the report
-again.
+again. A leader that survives an error, or the loss of its leadership, campaigns again.
 
 Set COORDLIB_ENDPOINTS, COORDLIB_CLUSTER and COORDLIB_SECRET to point to your cluster.
 """
 
+import logging
 import multiprocessing
 import os
 import signal
 import threading
 import time
 import uuid
+from collections.abc import Callable
 
 import coordlib
 
 JOBS = 8
+PAUSE_SECONDS = 1
+
+log = logging.getLogger(__name__)
 
 
 def say(text: str) -> None:
     print(text + "\n", end="", flush=True)  # one write, so that the lines of the processes do not mix
 
 
+def keep_trying(task: Callable[[], None]) -> None:
+    """Call `task` until it returns or the cluster object closes."""
+    while True:
+        try:
+            task()
+            return
+        except coordlib.ClusterClosed:
+            return
+        except Exception:  # including `LockLost`, which an election's block raises if the leadership was lost
+            log.exception("trying again after an error")
+            time.sleep(PAUSE_SECONDS)  # so that an error that persists does not make this loop spin
+
+
 def plan(cluster: coordlib.Cluster, run: str) -> None:
-    """Wait until this process is elected leader, and then create the jobs that are still missing."""
+    """Campaign, create the jobs that are still missing, and remain the leader until this process stops."""
     jobs = cluster.map(f"{run}/jobs")
     with cluster.election(f"{run}/planner") as grant:
         if cluster.once_per(f"{run}/report", seconds=86400):
@@ -35,6 +53,8 @@ def plan(cluster: coordlib.Cluster, run: str) -> None:
             if number == JOBS // 2:
                 say("the leader is killed")
                 os.kill(os.getpid(), signal.SIGKILL)
+        while not grant.should_stop:
+            grant.sleep(60)  # a real scheduler would create the next jobs in this loop
 
 
 def work(cluster: coordlib.Cluster, run: str) -> None:
@@ -55,10 +75,10 @@ def work(cluster: coordlib.Cluster, run: str) -> None:
 
 def serve(run: str) -> None:
     with coordlib.connect(session_ttl=3) as cluster:
-        worker = threading.Thread(target=work, args=(cluster, run))
-        worker.start()
-        plan(cluster, run)
-        worker.join()
+        planner = threading.Thread(target=keep_trying, args=(lambda: plan(cluster, run),))
+        planner.start()
+        keep_trying(lambda: work(cluster, run))
+    planner.join()  # closing the cluster object has ended its campaign or its leadership
 
 
 def main() -> None:

@@ -6,11 +6,14 @@ import os
 import re
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 import coordlib
+from examples import scheduler
 from tests.support.command_line import Members
 from tests.support.programs import until
 
@@ -97,6 +100,37 @@ def test_the_scheduler_outlives_its_leader(solo: Members) -> None:
         "the leader is killed",
         "8 of 8 jobs are done",
     ]
+
+
+def test_the_scheduler_campaigns_again_until_its_cluster_object_closes(
+    solo: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    operator = solo.clusters["solo"]
+    election = operator.election("run/planner")
+    jobs = operator.map("run/jobs")
+    # Start after the job at which the example kills its own process.
+    jobs.update(dict.fromkeys(range(scheduler.JOBS - 1), "done"))
+
+    cluster = coordlib.Cluster.from_env({**solo.environment, "COORDLIB_MODE": "client"})
+    clock = Mock()
+    monkeypatch.setattr(coordlib, "connect", lambda **_: cluster)
+    monkeypatch.setattr(scheduler, "time", clock)
+    monkeypatch.setattr(scheduler, "say", Mock(side_effect=OSError("the report cannot be sent")))
+
+    # Holding the last job's lock keeps the scheduler from running out of work.
+    with operator.lock(f"run/job-{scheduler.JOBS - 1}"), ThreadPoolExecutor() as pool:
+        with cluster:
+            serving = pool.submit(scheduler.serve, "run")
+            # The first leadership fails at the report, so only a second one can create the last job.
+            until(lambda: len(jobs) == scheduler.JOBS)
+            deposed = election.leader()
+            assert deposed is not None
+
+            operator.lock("coordlib.election.run/planner").break_()
+            until(lambda: election.leader() not in (None, deposed))
+        serving.result()
+    assert election.leader() is None
+    assert clock.sleep.call_count == 2  # one pause before each new campaign
 
 
 def test_asyncio_service_loses_no_update() -> None:
