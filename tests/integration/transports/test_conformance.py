@@ -68,5 +68,5 @@ class TestIpc(TestTcp):
     def dead_endpoint(self) -> str:
         return f"ipc://{self._path}/nobody.sock"
 
-    @pytest.mark.skip(reason="an ipc path has a single listener, which uses the first key; see coordlib_zmq.listen")
-    def test_the_secret_can_be_rotated_one_node_at_a_time(self, acceptor: list[str], dialler: list[str]) -> None: ...
+    # This test does not apply, because an ipc path has one listener, which uses the first key. See coordlib_zmq.listen.
+    test_the_secret_can_be_rotated_one_node_at_a_time = None  # type: ignore[assignment]
