@@ -36,6 +36,7 @@ class _Block:
     """An outermost block of the application, and what it has changed."""
 
     is_open: Callable[[], bool]
+    transaction_blocks: Collection[object] = ()  # the `cluster.transaction()` blocks that it stands for, if any
     changes: Impact = Impact.NONE
     settings: SettingChanges = field(default_factory=SettingChanges)
 
@@ -48,6 +49,8 @@ class ProvisionalCommits:
         self._block: _Block | None = None  # the latest block that has changed rows or settings, until it is settled
         self._changes = Impact.NONE  # what was committed before that block
         self._may_have_lost_settings = False  # whether rows were changed under local settings that have ended
+        # The settled `cluster.transaction()` blocks that had local settings. A before-commit hook reopens its block.
+        self._settled: dict[object, _Block] = {}
 
     @property
     def changes(self) -> Impact:
@@ -66,6 +69,8 @@ class ProvisionalCommits:
                 if self._block.settings.is_uncertain:
                     raise transaction.refuse("unsupported", _UNKNOWN_SETTINGS)
                 self._commit(self._block)
+        if self._block is None and self._settled:
+            self._block = self._reopen(transaction.inner_blocks)
         if self._block is None and statement.impact & (Impact.CHANGES | Impact.SETS):
             self._block = self._find_block(transaction.inner_blocks)
 
@@ -102,14 +107,23 @@ class ProvisionalCommits:
         """Return a new record for the block that the application is in, or None if it is in none."""
         # In a plain request, `cluster.transaction()` takes the place of an enclosing block of ATOMIC_REQUESTS.
         if running := set(transaction_blocks):
-            return _Block(lambda: any(block in transaction_blocks for block in running))
+            return _Block(lambda: any(block in transaction_blocks for block in running), running)
         if self._connection.atomic_depth > 1:  # the first block is the branch's own
             return _Block(self._connection.watch_outermost_block())
         return None
 
+    def _reopen(self, transaction_blocks: Collection[object]) -> _Block | None:
+        """Bring back the local settings of the block whose before-commit hook is running, and return that block."""
+        for transaction_block in set(transaction_blocks):
+            if block := self._settled.get(transaction_block):
+                block.settings.swap(self._select)
+                return block
+        return None
+
     def _commit(self, block: _Block) -> None:
-        if restorations := block.settings.restorations():
-            self._select(restorations)
+        block.settings.swap(self._select)
+        if block.settings.earlier_values:
+            self._settled.update(dict.fromkeys(block.transaction_blocks, block))
         if block.changes and block.settings.can_affect_triggers:
             self._may_have_lost_settings = True
         self._changes |= block.changes

@@ -10,6 +10,7 @@ moment, which may select a different tenant from the one under which the rows we
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from coordlib.sql.settings import UNKNOWN_SETTING
@@ -35,7 +36,7 @@ UNSAFE_TRIGGERS: Final = (
 
 def current_values_sql(statement: Statement) -> list[str]:
     """Return an expression for each setting that `statement` changes, which selects its value as an SQL literal."""
-    return [f"quote_nullable(current_setting('{setting.name}', true))" for setting in statement.settings]
+    return [_current_value_sql(setting.name) for setting in statement.settings]
 
 
 class SettingChanges:
@@ -85,6 +86,19 @@ class SettingChanges:
     def restorations(self) -> list[str]:
         """Return the function calls that end the local settings."""
         return [f"set_config('{name}', {value}, true)" for name, value in reversed(self.earlier_values.items())]
+
+    def swap(self, select: Callable[[list[str]], list[str]]) -> None:
+        """End the local settings with one query, and remember their values. A second call brings them back."""
+        names = list(reversed(self.earlier_values))
+        columns = []
+        for name, restoration in zip(names, self.restorations(), strict=True):
+            columns += [_current_value_sql(name), restoration]
+        if columns:
+            self.earlier_values = dict(zip(names, select(columns)[::2], strict=True))
+
+
+def _current_value_sql(name: str) -> str:
+    return f"quote_nullable(current_setting('{name}', true))"
 
 
 def _may_select_tenant(name: str) -> bool:

@@ -177,6 +177,21 @@ def test_a_hook_runs_without_the_local_settings_of_its_block(joined: Request) ->
     assert joined.seen == [("customer", "coordlib")]
 
 
+@pytest.mark.parametrize("is_followed", [False, True], ids=["last block", "statements follow"])
+def test_a_before_commit_hook_sees_the_local_settings_of_its_own_block(joined: Request, is_followed: bool) -> None:
+    def view(request: Request) -> None:
+        for script in ("SET LOCAL app.tenant = 'platform'; SET LOCAL ROLE pg_monitor", "SELECT 1", local_partner):
+            with request.cluster.transaction() as tx:
+                tx.before_commit(request.read_settings)
+                request.run(script)
+        if is_followed:
+            request.run(WRITE)
+
+    local_partner = "SET LOCAL app.tenant = 'partner'"
+    joined.serve(view)
+    assert joined.seen == [("platform", "pg_monitor"), ("customer", "coordlib"), ("partner", "coordlib")]
+
+
 def test_a_setting_with_a_computed_name_is_refused_only_if_a_statement_follows_its_block(joined: Request) -> None:
     def view(request: Request) -> None:
         with atomic():
