@@ -208,7 +208,7 @@ class DjangoBranch(OrmBranch[AliasResource]):
             if cause is not None:
                 why = text_of_error(cause)
             raise BranchFailed(f"the branch in {self.resource.name!r} was rolled back: {why}") from cause
-        if self._commits.has_unsafe_triggers():
+        if self._commits.has_unsafe_triggers(self._impact):
             raise BranchFailed(f"the branch in {self.resource.name!r} was rolled back: {UNSAFE_TRIGGERS}")
         # A callee's branch is finished on one of the resource's own connections.
         if self.is_callee and self._impact & (Impact.CHANGES | Impact.LOCKS_ROWS):

@@ -18,7 +18,7 @@ from typing import Final
 
 from coordlib.databases.django.internals import Connection
 from coordlib.databases.postgresql.connection import TransactionStatus
-from coordlib.databases.postgresql.local_settings import HAS_DEFERRED_TRIGGERS, SettingChanges, current_values_sql
+from coordlib.databases.postgresql.local_settings import SettingChanges, current_values_sql, has_deferred_triggers_sql
 from coordlib.sql.lexer import text_of
 from coordlib.sql.statements import Dialect, Impact, Statement, read_savepoint
 from coordlib.txn.frameworks import CurrentTransaction
@@ -97,8 +97,8 @@ class ProvisionalCommits:
             return {}
         return dict(zip(local_names, self._select(earlier[name] for name in local_names), strict=True))
 
-    def has_unsafe_triggers(self) -> bool:
-        """Return True if the real commit could run deferred triggers under the wrong tenant. Call this at the vote."""
+    def has_unsafe_triggers(self, impact: Impact) -> bool:
+        """At the vote, return True if statements with `impact` could have deferred triggers run as the wrong tenant."""
         block = self._block
         must_end_settings = block is not None and block.settings.can_affect_triggers and self._changes
         if not (must_end_settings or self._may_have_lost_settings):
@@ -107,7 +107,7 @@ class ProvisionalCommits:
             return False  # the branch cannot commit anyway
         if block is not None and must_end_settings:
             self._commit(block)  # the triggers of earlier statements must not run with the block's settings
-        return self._may_have_lost_settings and self._select([HAS_DEFERRED_TRIGGERS]) == ["true"]
+        return self._may_have_lost_settings and self._select([has_deferred_triggers_sql(impact)]) == ["true"]
 
     def _find_block(self, transaction_blocks: Collection[object]) -> _Block | None:
         """Return a new record for the block that the application is in, or None if it is in none."""

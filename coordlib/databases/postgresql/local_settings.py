@@ -14,24 +14,26 @@ from collections.abc import Callable
 from typing import Final
 
 from coordlib.sql.settings import UNKNOWN_SETTING
-from coordlib.sql.statements import Statement
+from coordlib.sql.statements import Impact, Statement
 
-__all__ = ["HAS_DEFERRED_TRIGGERS", "IDENTITY_SETTINGS", "UNSAFE_TRIGGERS", "SettingChanges", "current_values_sql"]
+__all__ = ["IDENTITY_SETTINGS", "UNSAFE_TRIGGERS", "SettingChanges", "current_values_sql", "has_deferred_triggers_sql"]
 
 IDENTITY_SETTINGS: Final = ("search_path", "role", "session_authorization")
 
-_DEFERRED_TRIGGERS: Final = "SELECT FROM pg_constraint WHERE contype = 't' AND condeferrable"
 _WRITTEN_TABLES: Final = "SELECT relation FROM pg_locks WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock'"
-# Whether the transaction has written to a table with a deferrable trigger. CASE usually avoids reading pg_locks.
-HAS_DEFERRED_TRIGGERS: Final = (
-    f"CASE WHEN EXISTS ({_DEFERRED_TRIGGERS}) "
-    f"THEN (EXISTS ({_DEFERRED_TRIGGERS} AND conrelid IN ({_WRITTEN_TABLES})))::text END"
-)
 UNSAFE_TRIGGERS: Final = (
     "the transaction has written to a table with deferred constraint triggers, which would run without the "
     "settings, such as the search path or role, that applied when the application committed. Make those triggers NOT "
     "DEFERRABLE"
 )
+
+
+def has_deferred_triggers_sql(impact: Impact) -> str:
+    """Return an expression that is 'true' if statements with `impact` wrote to a table with deferred triggers."""
+    column = "condeferrable" if Impact.SETS_CONSTRAINTS in impact else "condeferred"
+    triggers = f"SELECT FROM pg_constraint WHERE contype = 't' AND {column}"
+    # CASE usually avoids reading pg_locks.
+    return f"CASE WHEN EXISTS ({triggers}) THEN (EXISTS ({triggers} AND conrelid IN ({_WRITTEN_TABLES})))::text END"
 
 
 def current_values_sql(statement: Statement) -> list[str]:

@@ -23,11 +23,11 @@ from typing import Any, ClassVar, Final
 from coordlib.databases.flows import Rows
 from coordlib.databases.postgresql.connection import TransactionStatus
 from coordlib.databases.postgresql.local_settings import (
-    HAS_DEFERRED_TRIGGERS,
     IDENTITY_SETTINGS,
     UNSAFE_TRIGGERS,
     SettingChanges,
     current_values_sql,
+    has_deferred_triggers_sql,
 )
 from coordlib.databases.postgresql.protocol import PostgreSQLBase, PostgreSQLBranch
 from coordlib.databases.sqlalchemy.savepoints import ROLL_BACK_TO_SAVEPOINT, SET_SAVEPOINT
@@ -236,7 +236,8 @@ class PostgreSQLSavepoint:
             if not keeps_settings:
                 restorations = ", ".join(changes.restorations())
 
-        sql = _commit_sql(impact, restorations, asks_for_triggers=may_have_switched_tenant)
+        triggers_column = has_deferred_triggers_sql(committed_impact) if may_have_switched_tenant else "NULL"
+        sql = _commit_sql(impact, restorations, triggers_column)
         # Run `sql`. To save a round trip at the vote, the branch adds columns of its own, and removes them again.
         identity, has_triggers = self._branch.select_with_evidence(sql, savepoint="coordlib")
 
@@ -285,12 +286,11 @@ class PostgreSQLSavepoint:
         return rows[0] if rows else []
 
 
-def _commit_sql(impact: Impact, restorations: str, *, asks_for_triggers: bool) -> str:
+def _commit_sql(impact: Impact, restorations: str, triggers_column: str) -> str:
     """
     Return the message for a provisional commit, which checks constraints, ends local settings and moves the savepoint.
 
-    It selects two columns: the identity that the application's statements have left, and whether a written table has
-    deferred triggers. The latter is NULL unless `asks_for_triggers`.
+    It selects two columns: the identity that the application's statements have left, and `triggers_column`.
     """
     statements = []
     if impact & Impact.CHANGES:
@@ -300,6 +300,5 @@ def _commit_sql(impact: Impact, restorations: str, *, asks_for_triggers: bool) -
         # Columns are evaluated from left to right, so the identity is stored before the restorations change it.
         statements.append(f"{_STORE_IDENTITY}, {restorations}")
     identity_column = _STORED_IDENTITY if restorations else _IDENTITY
-    triggers_column = HAS_DEFERRED_TRIGGERS if asks_for_triggers else "NULL"
     statements += [_MOVE_SAVEPOINT, f"SELECT {identity_column}, {triggers_column}"]
     return "; ".join(statements)

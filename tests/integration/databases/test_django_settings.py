@@ -302,8 +302,9 @@ def test_a_deferred_trigger_that_would_run_with_other_settings_is_refused(joined
     [
         "SET LOCAL app.tenant = 'platform'; INSERT INTO audit VALUES ('customer')",
         f"SET app.tenant = 'customer'; SET LOCAL lock_timeout = '9s'; {WRITE}",
+        "SET LOCAL app.tenant = 'customer'; INSERT INTO invoice DEFAULT VALUES",
     ],
-    ids=["another table", "no local tenant"],
+    ids=["another table", "no local tenant", "never deferred"],
 )
 def test_a_deferred_trigger_that_is_not_affected_causes_no_refusal(joined: Request, script: str) -> None:
     def view(request: Request) -> None:

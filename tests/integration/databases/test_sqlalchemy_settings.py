@@ -221,6 +221,24 @@ def test_a_deferred_trigger_does_not_run_with_another_search_path(app: Applicati
         connection.execute(text("INSERT INTO event VALUES (1)"))
 
 
+def test_a_deferrable_trigger_is_refused_only_after_set_constraints(app: Application) -> None:
+    def write(*statements: str) -> None:
+        with app.committing(), app.engine.begin() as connection:
+            connection.execute(LOCAL)
+            for statement in (*statements, "INSERT INTO invoice VALUES (1)"):
+                connection.execute(text(statement))
+
+    sql(
+        app.db.observer,
+        "CREATE TABLE tenant.invoice (n int); CREATE FUNCTION tenant.verify() RETURNS trigger LANGUAGE plpgsql AS "
+        "$$BEGIN RETURN NULL; END$$; CREATE CONSTRAINT TRIGGER verify AFTER INSERT "
+        "ON tenant.invoice DEFERRABLE FOR EACH ROW EXECUTE FUNCTION tenant.verify()",
+    )
+    write()
+    with pytest.raises(TransactionAborted, match="deferred"):
+        write("SET CONSTRAINTS ALL DEFERRED")
+
+
 def test_the_first_session_chooses_the_isolation_level(app: Application) -> None:
     session, show, options = (app.session(), text("SHOW transaction_isolation"), {"isolation_level": "SERIALIZABLE"})
     for choose in (
