@@ -54,6 +54,9 @@ _SELECT_IF_REPLICA: Final = {
 }
 """Queries that select the name of the connection's database, but only on a standby or a read-only server."""
 
+_NOT_UNDERSTOOD: Final = (1064, 1193)
+"""The codes of MySQL for a syntax error and for an unknown variable."""
+
 _replicas: Final[WeakKeyDictionary[object, DatabaseName | None]] = WeakKeyDictionary()
 """The answers to those queries, by the driver's connection."""
 
@@ -121,7 +124,7 @@ class OutsideConnection(NamedTuple):
         impact = statement.impact
         if transaction is None:
             if (job := running_job()) is not None:
-                self._check_job(job, impact)
+                self._check_job(job, statement)
             return nullcontext()
         refuse = partial(self._refuse, transaction)
         misses_writes = transaction.is_open and self.database in transaction.written_databases
@@ -130,7 +133,7 @@ class OutsideConnection(NamedTuple):
         # Releasing an advisory lock (one of the database's named locks) reads no rows, so it cannot miss a write.
         if misses_writes and Impact.RELEASES_ADVISORY not in impact:
             raise refuse()
-        if self._is_stale_replica(transaction, impact):
+        if self._is_stale_replica(transaction, statement):
             raise transaction.refuse("missed-write", _STALE_REPLICA)
         if impact & Impact.ADVISORY_LOCK:  # it acquires or releases one
             # The transaction tracks these locks, because releasing one before the commit may be unsafe.
@@ -143,9 +146,11 @@ class OutsideConnection(NamedTuple):
             raise refuse()
         return _read_only(self.dbapi_connection, refuse)
 
-    def _is_stale_replica(self, transaction: CurrentTransaction | Submitter, impact: Impact) -> bool:
+    def _is_stale_replica(self, transaction: CurrentTransaction | Submitter, statement: Statement) -> bool:
         """Return True if a statement would read from a replica that lacks a provisionally committed write."""
-        if not (transaction.is_open and transaction.written_databases) or impact & _READS_NO_ROWS:
+        if not (transaction.is_open and transaction.written_databases):
+            return False
+        if statement.impact & _READS_NO_ROWS or statement.is_only_set:  # SET TRANSACTION may still follow a SET
             return False
         database = self._replicated_database()
         return database is not None and transaction.has_committed_writes(database)
@@ -158,11 +163,20 @@ class OutsideConnection(NamedTuple):
         # SQLAlchemy's wrappers for asynchronous drivers do not support weak references.
         driver = unwrap(getattr(self.dbapi_connection, "driver_connection", self.dbapi_connection))
         if driver not in _replicas:
-            with closing(self.dbapi_connection.cursor()) as cursor:
-                cursor.execute(query)
-                row = cursor.fetchone()
+            row = self._select_if_understood(query)
             _replicas[driver] = None if row is None else DatabaseName(self.dialect, row[0])
         return _replicas[driver]
+
+    def _select_if_understood(self, query: str) -> Any:
+        """Return a query's row, or None if it has none or the server merely speaks MySQL's protocol, as Sphinx does."""
+        with closing(self.dbapi_connection.cursor()) as cursor:
+            try:
+                cursor.execute(query)
+            except Exception as error:
+                if error.args and error.args[0] in _NOT_UNDERSTOOD:
+                    return None
+                raise
+            return cursor.fetchone()
 
     def commit(self, transaction: CurrentTransaction | None) -> None:
         """
@@ -191,18 +205,19 @@ class OutsideConnection(NamedTuple):
                 return False  # the commit will roll back
             return cursor.fetchone() is not None
 
-    def _check_job(self, job: PoolJob, impact: Impact) -> None:
+    def _check_job(self, job: PoolJob, statement: Statement) -> None:
         """
         Check a statement of a thread pool's job, which has no transaction of its own but was submitted by one.
 
         A statement that writes, locks, or would miss that transaction's writes is allowed only after it has committed.
         `job.check` waits for the outcome if the commit has begun, and raises unless the transaction has committed.
         """
+        impact = statement.impact
         misses_writes = self.database in job.submitter.written_databases and Impact.RELEASES_ADVISORY not in impact
         # MAY_WRITE counts as a write here. If we asked the server, as `running` does, the transaction could commit on
         # its own thread before the answer arrived.
         writes_or_locks = impact & (_FORBIDDEN | Impact.MAY_WRITE | Impact.ACQUIRES_ADVISORY)
-        if misses_writes or writes_or_locks or self._is_stale_replica(job.submitter, impact):
+        if misses_writes or writes_or_locks or self._is_stale_replica(job.submitter, statement):
             job.check("a statement")
 
     def _refuse(self, transaction: CurrentTransaction) -> Exception:

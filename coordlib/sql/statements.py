@@ -91,11 +91,13 @@ class Statement(NamedTuple):
         is_table_query: True for a query like `SELECT f(x) FROM item`, which has `MAY_WRITE` only because it applies an
             unknown function to a table's rows. It is rarely run for its side effects, unlike a *bare call* such as
             `SELECT f()` or `CALL p()`.
+        is_only_set: True if it consists of nothing but PostgreSQL's SET and RESET, which read no rows.
     """
 
     impact: Impact
     settings: tuple[Assignment, ...] = ()
     is_table_query: bool = False
+    is_only_set: bool = False
 
 
 PLAIN_READ: Final = Statement(Impact.READS)
@@ -228,12 +230,14 @@ class _ScriptReader:
         self._impact = Impact.READS
         self._settings: list[Assignment] = []
         self._has_bare_call = False  # see `Statement.is_table_query`
+        self._is_only_set = dialect is Dialect.POSTGRESQL
 
     @property
     def statement(self) -> Statement:
         """The description of the statements so far."""
         is_table_query = Impact.MAY_WRITE in self._impact and not self._has_bare_call
-        statement = _with_settings(Statement(self._impact, is_table_query=is_table_query), self._settings)
+        is_only_set = self._is_only_set and bool(self._settings)
+        statement = _with_settings(Statement(self._impact, (), is_table_query, is_only_set), self._settings)
         # Return the constants themselves, because callers compare with them by identity.
         if statement == PLAIN_READ:
             return PLAIN_READ
@@ -247,6 +251,8 @@ class _ScriptReader:
         self._impact |= impact
         if Impact.MAY_WRITE in impact and not selects_from_table(tokens):
             self._has_bare_call = True
+        if tokens[:1] not in (["set"], ["reset"]):
+            self._is_only_set = False
 
     def _read_statement(self, tokens: list[str]) -> Impact:
         """Read one whole statement. One that is not recognised may write."""
@@ -361,7 +367,7 @@ def _with_settings(statement: Statement, settings: list[Assignment]) -> Statemen
     impact = statement.impact
     for setting in settings:
         impact |= Impact.SETS_LOCAL if setting.is_local else Impact.SETS_SESSION
-    return Statement(impact, (*statement.settings, *settings), statement.is_table_query)
+    return statement._replace(impact=impact, settings=(*statement.settings, *settings))
 
 
 def _with_set_configs(statement: Statement, calls: Sequence[SetConfigCall], parameters: Any) -> Statement:

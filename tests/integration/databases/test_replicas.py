@@ -15,8 +15,9 @@ from sqlalchemy import Engine, create_engine, event, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import coordlib
-from coordlib.databases import AsyncSQLAlchemy, Django, SQLAlchemy
+from coordlib.databases import AsyncSQLAlchemy, Django, SQLAlchemy, outside
 from coordlib.errors import TransactionAborted, TransactionRefused
+from coordlib.sql.statements import Dialect
 from coordlib.testing.databases import DatabaseServer, MariaDBServer
 from tests.support import services
 from tests.support.database_servers import running
@@ -149,6 +150,27 @@ def test_on_mysql_a_server_counts_as_a_replica_if_it_is_read_only(
         with pytest.raises(TransactionRefused, match=ADVICE), cluster.transaction():
             run(primary, "DELETE FROM item")
             run(engine_for(url))
+
+
+def test_a_set_can_precede_the_choice_of_an_isolation_level_but_cannot_hide_a_read(
+    cluster: coordlib.Cluster, primary: Engine, replica: Engine
+) -> None:
+    with pytest.raises(TransactionRefused, match=ADVICE), cluster.transaction(), replica.connect() as opened:
+        run(primary, WRITE)
+        with suppress(TransactionRefused):
+            opened.execute(text("SET LOCAL statement_timeout = 9000"))
+        opened.execute(text("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"))
+        opened.execute(text("SET LOCAL statement_timeout = 9000; SELECT 1"))
+
+
+@pytest.mark.parametrize("db", ["maria"], indirect=True)
+def test_a_server_that_only_speaks_the_protocol_of_mysql_stays_readable(
+    cluster: coordlib.Cluster, primary: Engine, db: Maria, engine_for: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(outside._SELECT_IF_REPLICA, Dialect.MARIADB, "SELECT @@unknown_to_this_server")
+    with cluster.transaction():
+        run(primary, WRITE)
+        run(engine_for(db.url, **db.engine_options))
 
 
 # -- Django
