@@ -18,6 +18,7 @@ import time
 from abc import abstractmethod
 from asyncio import AbstractEventLoop
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 
 from coordlib.databases.base import AdapterBranch, ResourceBase
@@ -186,6 +187,10 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         """Begin a branch that returns the connection to `_idle` when it ends."""
         raise UsageError(f"{self!r} works only on the connections of an ORM")
 
+    def _begin_on_new(self, connection: C, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> B:
+        """Like `_begin_on`, for a connection that has just been opened, so that another would not be any better."""
+        return self._begin_on(connection, gtid, bqual, remaining_s)
+
     @abstractmethod
     def enlist(self, connection: C, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> B:
         """Begin a branch on a connection of the application or its ORM."""
@@ -220,15 +225,16 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
             Exception: The driver's error if the server cannot be reached.
         """
 
-        def begin_on(connection: C) -> B:
+        def begin_on(connection: C, is_new: bool = False) -> B:
             if remaining_s() <= 0:
                 raise ConnectedTooLate
-            return self._begin_on(connection, gtid, bqual, remaining_s)
+            begin = self._begin_on_new if is_new else self._begin_on
+            return begin(connection, gtid, bqual, remaining_s)
 
         self.check_bqual(bqual)
         release = self._branch_limit.get().acquire(remaining_s())
         try:
-            branch = self._use_idle_or_new(begin_on, remaining_s)
+            branch = self._use_idle_or_new(begin_on, remaining_s, partial(begin_on, is_new=True))
         except BaseException:
             release()
             raise
@@ -260,12 +266,14 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         finally:
             release()
 
-    def _use_idle_or_new(self, use: Callable[[C], T], remaining_s: Callable[[], float]) -> T:
+    def _use_idle_or_new(
+        self, use: Callable[[C], T], remaining_s: Callable[[], float], use_new: Callable[[C], T] | None = None
+    ) -> T:
         """
         Call `use` with an idle connection, or with a new connection if none is idle.
 
         If the idle connection turns out to be broken or to lead to a replica, retry once with a new connection,
-        provided that there is time left.
+        provided that there is time left. If `use_new` is given, it takes the place of `use` for a new connection.
         """
         if (idle := self._idle.take()) is not None:
             try:
@@ -283,7 +291,7 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         with fork.connecting():  # delays any fork, because the child would inherit the locks that the driver holds
             connection = self._connect()
         self._has_connected = True
-        return self._hand_over(connection, use)
+        return self._hand_over(connection, use_new or use)
 
     def _hand_over(self, connection: C, use: Callable[[C], T]) -> T:
         """Call `use`, which takes over the connection. If it raises, close the connection or return it to the pool."""

@@ -270,6 +270,11 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
     ) -> MariaDBBranch:
         return MariaDBBranch(self, self._kind, connection, gtid, bqual, remaining_s, self._idle.give)
 
+    def _begin_on_new(
+        self, connection: Connection, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
+    ) -> MariaDBBranch:
+        return MariaDBBranch(self, self._kind, connection, gtid, bqual, remaining_s, self._idle.give, is_new=True)
+
     def xid(self, gtid: bytes, bqual: bytes) -> str:
         """Return the XID of a branch, formatted for use in XA statements."""
         gtrid = gtrid_of(self.cluster, gtid)  # XA's name for the transaction's part of an XID
@@ -531,6 +536,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
 
     Args:
         give_back: Returns the connection to the resource's pool. None if the connection belongs to the application.
+        is_new: Whether the resource has just opened the connection. On a read-only server, it may then still read.
     """
 
     OPTIONS = ("cursorclass",)  # the connection attributes that are restored before it returns to the pool
@@ -544,6 +550,8 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         bqual: bytes,
         remaining_s: Callable[[], float],
         give_back: Callable[[Connection], None] | None = None,
+        *,
+        is_new: bool = False,
     ) -> None:
         super().__init__(resource, connection, gtid, bqual, remaining_s)
         self._give_back = give_back
@@ -556,7 +564,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         self._session.check_driver()
         self._watch_socket(self._session.descriptor)
         try:
-            self._start_xa()
+            self._start_xa(is_new=is_new)
         except BaseException:
             self._cancel_timer()  # undoes `_watch_socket`
             raise
@@ -566,7 +574,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
             # MySQL's statement timeout does not apply to writes, so a timer kills the session at the deadline instead.
             self._killer = Killer(partial(resource.kill, self._connection_lock), remaining_s())
 
-    def _start_xa(self) -> None:
+    def _start_xa(self, *, is_new: bool) -> None:
         """Check the session's settings, run XA START, limit the session's timeouts, and take the connection lock."""
         kind = self._kind
         session = self._session
@@ -576,8 +584,10 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
             f"@@innodb_lock_wait_timeout, @@lock_wait_timeout, @@{kind.STATEMENT_TIMEOUT}, @@wait_timeout"
         )
         self.database = DatabaseName(Dialect.MARIADB, database)
-        if is_read_only and self._give_back is not None:  # a connection of the resource has outlived a switchover
-            raise _read_only_error(name)
+        if is_read_only and self._give_back is not None:
+            if not is_new:  # the connection may have outlived a switchover
+                raise _read_only_error(name)
+            session.execute("SET TRANSACTION READ ONLY")  # an administrator could otherwise write to a replica
         if self.resource.PREPARES and not can_prepare:
             raise ConfigError(
                 f"a connection to {name!r} has xa_detach_on_prepare = OFF. Run SET PERSIST xa_detach_on_prepare = ON "

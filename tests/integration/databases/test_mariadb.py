@@ -602,12 +602,30 @@ def prepare_and_detach(maria: Maria) -> PreparedBranch:
 def test_a_demoted_server_neither_lists_nor_finishes_branches(maria: Maria, set_read_only: Any) -> None:
     branch = prepare_and_detach(maria)
     set_read_only(True)
-    for work in (maria.resource.prepared, lambda: maria.resource.finish(branch, True), maria.begin):
+    for work in (maria.resource.prepared, lambda: maria.resource.finish(branch, True)):
         with pytest.raises(ConfigError, match="connect to the primary"):
             work()
     assert len(maria.prepared()) == 1
     set_read_only(False)
     assert retry_while_busy(lambda: maria.resource.finish(branch, True)) is Finish.DONE
+
+
+def test_a_demoted_server_can_be_read_but_not_written_to(maria: Maria, set_read_only: Any) -> None:
+    """The test's user is an administrator, whom the server would allow to write."""
+    maria.written().commit_one_phase()
+    set_read_only(True)
+    branch = maria.begin()
+    assert list(sql(branch.connection, "SELECT count(*) FROM item")) == [(1,)]
+    assert branch.prepare() is Vote.READ_ONLY
+    branch = maria.begin()
+    with pytest.raises(Exception, match="READ ONLY"):
+        sql(branch.connection, INSERT, "b")
+    branch.rollback()
+    set_read_only(False)
+    branch = maria.begin()
+    sql(branch.connection, INSERT, "c")
+    branch.commit_one_phase()
+    assert maria.rows() == ["a", "c"]
 
 
 @only_mysql
