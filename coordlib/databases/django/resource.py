@@ -34,6 +34,7 @@ from coordlib.databases.django.registered import SERVER_KINDS, AliasResource, Fi
 from coordlib.databases.django.tenants import capture_tenant
 from coordlib.databases.django.thread_locals import THREAD_LOCALS
 from coordlib.databases.orm import Adapter, check_driver, make_adapter
+from coordlib.databases.postgresql.protocol import PostgreSQLBase
 from coordlib.databases.postgresql.second_route import check_finish_via
 from coordlib.errors import ConfigError, UsageError
 from coordlib.frameworks import HookContext, frameworks, independent_aliases
@@ -272,13 +273,16 @@ class Django(AliasResource):
 
     def explain_unreachable(self, driver_connection: Any) -> str:
         remedy = "Put the real address and database name in DATABASES, and remove options that the driver rejects"
+        adapter = self.adapter
         try:
-            self.adapter.check_login()
+            adapter.check_login()
         except Exception as error:
             return f"coordlib cannot open a connection of its own to commit it: {text_of_error(error)}. {remedy}"
         # PostgreSQL finishes a branch only in the database that has prepared it.
         own_name = self._connector.database_name
         if own_name is not None and own_name != driver_connection.info.dbname:
+            if isinstance(adapter, PostgreSQLBase) and adapter.reaches_database_of(driver_connection):
+                return ""  # a pooler has two names for it
             return (
                 f"the backend has chosen the database {driver_connection.info.dbname!r}, but coordlib would commit in "
                 f"{own_name!r}. {remedy}"

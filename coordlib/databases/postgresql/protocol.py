@@ -160,6 +160,12 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
     def finish_via(self, second: Self) -> None:
         self.second_route = SecondRoute(self, second)
 
+    def reaches_database_of(self, connection: Any) -> bool:
+        """Return True if the resource's own connections arrive in the same database as a driver's `connection`."""
+        own = self.run_outside_branch(locate_gen)
+        other = self.run(locate_gen(self.wrap(connection)))
+        return (own.server, own.database) == (other.server, other.database)
+
     def close(self) -> None:
         super().close()
         if self.second_route is not None:

@@ -21,6 +21,7 @@ from coordlib.testing.databases import PostgreSQLServer
 from tests.support import services
 from tests.support.database_servers import running
 from tests.support.databases import sql
+from tests.support.pgbouncer import PgBouncer
 
 pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
@@ -135,3 +136,21 @@ def test_a_callee_votes_no_if_its_backend_chooses_another_database(
     with pytest.raises(coordlib.TransactionAborted, match="would commit in 'template1'"), cluster.transaction():
         services.call(cluster, lambda _: sql(connection, "INSERT INTO django_row VALUES ('a')"))
     assert sql(connection, "SELECT gid FROM pg_prepared_xacts") == []
+
+
+@pytest.fixture
+def pooler(postgresql_server: PostgreSQLServer) -> Iterator[PgBouncer]:
+    with running(lambda: PgBouncer(postgresql_server)) as started:
+        yield started
+
+
+@only_postgresql
+@pytest.mark.usefixtures("logins")
+@pytest.mark.parametrize("logins", [{"dbname": "finish"}], indirect=True)
+def test_a_callee_commits_if_its_backend_chooses_another_name_for_the_database(
+    pooler: PgBouncer, cluster: coordlib.Cluster, register: Register
+) -> None:
+    register(ENGINE="vault", HOST=str(pooler.directory))
+    with cluster.transaction():
+        services.call(cluster, lambda _: sql(connection, "INSERT INTO django_row VALUES ('a')"))
+    assert sql(connection, "SELECT name FROM django_row") == [("a",)]
