@@ -83,6 +83,7 @@ class Connection:
         request_has_changes: Whether the block of `ATOMIC_REQUESTS` may have done anything other than read.
         locked_table: A table whose rows coordlib has locked in that block for `COORDLIB_LOCKED_TABLES`, or "" if none.
         parameters: The parameters of the statement that is being executed, if any.
+        is_executing_many: Whether they are the rows of `executemany`.
     """
 
     def __init__(self, wrapper: BaseDatabaseWrapper) -> None:
@@ -94,6 +95,7 @@ class Connection:
         self.request_has_changes = False
         self.locked_table = ""
         self.parameters: Any = None
+        self.is_executing_many = False
         self._state_before_branch: AtomicState | None = None
         # The context, such as the tenant, in which each `on_commit` hook was registered. Django stores a hook as the
         # tuple (set of savepoint ids, function, robust). The same function can be registered twice, and Django rebuilds
@@ -142,6 +144,7 @@ class Connection:
 
     def _execute_guarded(self, execute: Callable[..., T], sql: object, parameters: object, *arguments: object) -> T:
         self.parameters = parameters
+        self.is_executing_many = bool(arguments and arguments[0])  # Django passes `many` and a context
         try:
             with self._guarding(sql):
                 return execute(sql, parameters, *arguments)

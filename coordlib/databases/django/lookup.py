@@ -30,7 +30,8 @@ from coordlib.databases.outside import OutsideConnection, beside_batch, refusal
 from coordlib.databases.pools import CONNECT_S
 from coordlib.frameworks import independent_aliases
 from coordlib.patches.thread_pools import current_job
-from coordlib.sql.statements import Dialect, Statement, describe
+from coordlib.sql.settings import Assignment
+from coordlib.sql.statements import Dialect, Impact, Statement, describe
 from coordlib.txn.view_batches import running_batch
 
 # isort: split
@@ -221,4 +222,16 @@ def _guard_outside(
 
 
 def _describe(connection: Connection, sql: object) -> Statement:
-    return describe(sql, Dialect.named(connection.wrapper.vendor), connection.parameters)
+    dialect = Dialect.named(connection.wrapper.vendor)
+    statement = describe(sql, dialect, connection.parameters)
+    rows = connection.parameters
+    if not (statement.settings and connection.is_executing_many and isinstance(rows, list | tuple) and rows):
+        return statement
+    # Each row of parameters may give `set_config` another name.
+    impact = Impact.NONE
+    settings: list[Assignment] = []
+    for row in rows:
+        statement = describe(sql, dialect, row)
+        impact |= statement.impact
+        settings += statement.settings
+    return statement._replace(impact=impact, settings=tuple(dict.fromkeys(settings)))

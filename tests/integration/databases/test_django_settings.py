@@ -80,6 +80,12 @@ def set_config_as_a_procedure(request: Request) -> None:
         request.read_settings()
 
 
+def set_config_for_many_names(request: Request) -> None:
+    with atomic(), connection.cursor() as cursor:
+        cursor.executemany("SELECT set_config(%s, %s, true)", [("app.tenant", "platform"), ("role", "pg_monitor")])
+        request.read_settings()
+
+
 def awkward_earlier_value(request: Request) -> None:
     request.run("SELECT set_config('app.tenant', %s, false)", "100%s \\ o'clock")
     set_local(request)
@@ -137,6 +143,7 @@ def block_inside_a_transaction(request: Request) -> None:
         set_local_role,
         set_config_with_parameters,
         set_config_as_a_procedure,
+        set_config_for_many_names,
         awkward_earlier_value,
         inner_block,
         atomic_requests,
