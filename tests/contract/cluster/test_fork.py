@@ -100,6 +100,20 @@ def test_a_child_reconnects_automatically_but_does_not_inherit_grants_or_worker_
         cluster.close()
 
 
+@pytest.mark.slow
+def test_a_child_can_guard_a_write_with_its_parents_grant_after_a_sequential_read(tmp_path: Path) -> None:
+    with coordlib.Cluster(**single_member(tmp_path / "d")) as cluster, cluster.lock("a") as grant:
+        numbers = cluster.map("m", consistency="sequential")
+        numbers["k"] = 1
+
+        def increment() -> None:
+            numbers.put("k", numbers["k"] + 1, guard=grant)
+            cluster.close()
+
+        in_child(increment)
+        assert cluster.map("m")["k"] == 2
+
+
 class Adder:
     def add(self, a: int, b: int) -> int:
         return a + b
