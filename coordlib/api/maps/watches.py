@@ -16,9 +16,10 @@ that are made before it does begin, so it starts with an *initial reload*.
 from __future__ import annotations
 
 import logging
+import sys
 import threading
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import Context
 from datetime import UTC, datetime
 from functools import partial
@@ -515,6 +516,19 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         log.warning("watch of map %r: %s (%s)", self._name, text, why, extra={"event": event, "map": self._name})
 
 
+def _anyio_shield() -> AbstractContextManager[object]:
+    """Return a block that anyio does not cancel. It would otherwise do so in every turn of the event loop."""
+    cancel_scope = getattr(sys.modules.get("anyio"), "CancelScope", None)
+    return nullcontext() if cancel_scope is None else cancel_scope(shield=True)
+
+
+def _repeat_cancellation(task: asyncio.Task[Any]) -> None:
+    """Deliver a cancellation again, unless its source has withdrawn it, as the end of an `asyncio.timeout` does."""
+    if task.cancelling():
+        task.uncancel()
+        task.cancel()
+
+
 async def _call_in_task(callback: Callable[[], object]) -> None:
     """Call a plain or async callback. Raise CancelledError only if the watch's own task is being cancelled."""
     try:
@@ -643,8 +657,15 @@ class AsyncWatch(WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
             await self._node.arun(self._fetch_start_gen())
         return self
 
-    async def __aexit__(self, *_: object) -> None:
-        await arun(self._node, self._leave_block_gen(HUNG_MS))
+    async def __aexit__(self, _type: object, error: object, _traceback: object) -> None:
+        try:
+            with _anyio_shield():
+                await arun(self._node, self._leave_block_gen(HUNG_MS))
+        except asyncio.CancelledError:
+            task = asyncio.current_task()
+            if task is None or not isinstance(error, Exception):
+                raise
+            task.get_loop().call_soon(_repeat_cancellation, task)  # the block's own error is raised first
 
     @property
     def _was_cancelled(self) -> bool:
