@@ -173,7 +173,7 @@ def test_the_service_in_a_guide_works_as_a_callee_and_as_a_caller(
 def test_the_leaders_loop_outlives_a_lost_leadership_and_a_database_restart(
     module: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def expect_a_sweep() -> None:
+    def expect_a_sweep(laptop: Laptop) -> None:
         laptop.query("orders", "INSERT INTO reservations VALUES ('yesterday')")
         until(lambda: not laptop.query("orders", "TABLE reservations"))
 
@@ -187,11 +187,11 @@ def test_the_leaders_loop_outlives_a_lost_leadership_and_a_database_restart(
         election = cluster.election("sweeper")
 
         with laptop.serving(f"uvicorn shop.{module}:app --port", laptop.ports["8000"], tmp_path):
-            expect_a_sweep()
+            expect_a_sweep(laptop)
             first_leader = election.leader()
             cluster.lock("coordlib.election.sweeper").break_()
             until(lambda: election.leader() not in (None, first_leader))
-            expect_a_sweep()
+            expect_a_sweep(laptop)
             server.restart()
-            expect_a_sweep()
+            expect_a_sweep(laptop)
         assert election.leader() is None

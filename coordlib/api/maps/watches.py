@@ -657,7 +657,7 @@ class AsyncWatch(WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
             await self._node.arun(self._fetch_start_gen())
         return self
 
-    async def __aexit__(self, _type: object, error: object, _traceback: object) -> None:
+    async def __aexit__(self, kind: object = None, error: object = None, *_: object) -> None:
         try:
             with _anyio_shield():
                 await arun(self._node, self._leave_block_gen(HUNG_MS))

@@ -206,7 +206,7 @@ def test_a_cancelled_task_lets_the_callback_finish_before_it_leaves_the_block(
 
 
 def test_a_cancellation_during_the_wait_for_a_callback_follows_the_blocks_own_error() -> None:
-    caught = []
+    caught: list[str] = []
 
     async def main(cluster: coordlib.AsyncCluster) -> None:
         async def on_change(change: object) -> None:
@@ -236,17 +236,17 @@ def test_a_cancellation_during_the_wait_for_a_callback_follows_the_blocks_own_er
 
 def test_anyio_does_not_keep_cancelling_a_block_that_waits_for_its_callback() -> None:
     """anyio repeats a cancellation in every turn of the event loop, which would keep the processor busy."""
-    cancellations = []
+    cancellations: list[int] = []
 
     async def main() -> None:
         async def on_change(change: object) -> None:
             scope.cancel()
             for _ in range(100):
                 await asyncio.sleep(0)
+            assert task is not None
             cancellations.append(task.cancelling())
 
         task = asyncio.current_task()
-        assert task is not None
         async with coordlib.AsyncCluster.local() as cluster:
             with anyio.CancelScope() as scope:
                 async with cluster.map("m").watch(on_change=on_change):
