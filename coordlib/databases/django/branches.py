@@ -98,7 +98,6 @@ class DjangoBranch(OrmBranch[AliasResource]):
 
     def before_statement(self, statement: Statement, sql: object) -> None:
         """Record the impact of a statement that is about to run in the branch."""
-        self.settings.fill_local_snapshot()
         if statement is not PLAIN_READ:
             self._note_impact(statement)
         if self._transaction_at_begin.is_callee:

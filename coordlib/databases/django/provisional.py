@@ -60,12 +60,6 @@ class ProvisionalCommits:
             return self._changes
         return self._changes | block.changes
 
-    @property
-    def has_local_settings(self) -> bool:
-        """Whether the application is in a block that has made local settings."""
-        block = self._block
-        return block is not None and block.is_open() and bool(block.settings.earlier_values)
-
     def before(self, statement: Statement, sql: object, transaction: CurrentTransaction) -> None:
         """Settle a block that has ended, and record `statement`. Refuse it if it could run with the wrong settings."""
         if self._block is not None and not self._block.is_open():

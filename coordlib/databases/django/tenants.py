@@ -60,20 +60,14 @@ class SettingsRecorder:
         # The settings to read. The server cannot list custom variables, so `before` adds them as they are set.
         self._names = {"search_path", "role", "timezone"}
         self._unfilled_snapshot: Settings | None = None  # the dictionary that `snapshot` last returned
-        self._unfilled_local_snapshot: Settings | None = None  # the same, for a message that needs local settings
 
     @property
     def is_pending(self) -> bool:
         """Whether a snapshot still has to be filled in."""
-        is_for_hooks = self._unfilled_snapshot is not None and self._hooks_need_settings
-        return is_for_hooks or self._unfilled_local_snapshot is not None
+        return self._unfilled_snapshot is not None and self._hooks_need_settings
 
-    def snapshot(self, *, is_message: bool) -> Settings:
+    def snapshot(self) -> Settings:
         """Return a dictionary that will contain the present settings, if they are needed, once `finish` has run."""
-        if is_message and self._commits.has_local_settings:
-            if self._unfilled_local_snapshot is None:
-                self._unfilled_local_snapshot = {}
-            return self._unfilled_local_snapshot
         if self._unfilled_snapshot is None:
             self._unfilled_snapshot = {}
         return self._unfilled_snapshot
@@ -99,20 +93,8 @@ class SettingsRecorder:
 
     def finish(self) -> None:
         """Fill in the snapshot if the hooks need it, and stop sharing it with later hooks. This may run a query."""
-        self.fill_local_snapshot()
         self._fill_snapshot()
         self._unfilled_snapshot = None
-
-    def fill_local_snapshot(self) -> None:
-        """Fill in the snapshot of a callee's messages. Call this before any statement, which may end their block."""
-        snapshot = self._unfilled_local_snapshot
-        self._unfilled_local_snapshot = None
-        driver = self._connection.driver_connection
-        if snapshot is None or driver is None or driver.info.transaction_status != TransactionStatus.INTRANS:
-            return
-        with self._connection.internal_use():
-            settings = _read_settings(driver, self._names)
-        snapshot.update({name: value for name, value in settings.items() if value is not None})
 
     def _fill_snapshot(self) -> None:
         connection = self._connection

@@ -12,7 +12,6 @@ from django.db import DatabaseError, connection, transaction
 from django.db.transaction import atomic
 
 import coordlib
-from coordlib.api.context.deferral import defer
 from coordlib.databases.django.provisional import ProvisionalCommits
 from coordlib.databases.django.resource import Django
 from coordlib.errors import TransactionAborted
@@ -198,19 +197,6 @@ def test_a_before_commit_hook_sees_the_local_settings_of_its_own_block(joined: R
     local_partner = "SET LOCAL app.tenant = 'partner'"
     joined.serve(view)
     assert joined.seen == [("platform", "pg_monitor"), ("customer", "coordlib"), ("partner", "coordlib")]
-
-
-def test_a_deferred_message_is_sent_with_the_local_role_of_its_block(joined: Request) -> None:
-    def view(request: Request) -> None:
-        request.run("SET app.tenant = 'customer'")
-        with atomic():
-            request.run("SET LOCAL ROLE pg_monitor")
-            defer("mail", request.read_settings)
-        request.read_settings()
-
-    joined.serve(view)
-    until(lambda: len(joined.seen) == 2)
-    assert joined.seen == [("customer", "coordlib"), ("customer", "pg_monitor")]
 
 
 def test_a_setting_with_a_computed_name_is_refused_only_if_a_statement_follows_its_block(joined: Request) -> None:
