@@ -522,13 +522,6 @@ def _anyio_shield() -> AbstractContextManager[object]:
     return nullcontext() if cancel_scope is None else cancel_scope(shield=True)
 
 
-def _repeat_cancellation(task: asyncio.Task[Any]) -> None:
-    """Deliver a cancellation again, unless its source has withdrawn it, as the end of an `asyncio.timeout` does."""
-    if task.cancelling():
-        task.uncancel()
-        task.cancel()
-
-
 async def _call_in_task(callback: Callable[[], object]) -> None:
     """Call a plain or async callback. Raise CancelledError only if the watch's own task is being cancelled."""
     try:
@@ -657,15 +650,9 @@ class AsyncWatch(WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
             await self._node.arun(self._fetch_start_gen())
         return self
 
-    async def __aexit__(self, kind: object = None, error: object = None, *_: object) -> None:
-        try:
-            with _anyio_shield():
-                await arun(self._node, self._leave_block_gen(HUNG_MS))
-        except asyncio.CancelledError:
-            task = asyncio.current_task()
-            if task is None or not isinstance(error, Exception):
-                raise
-            task.get_loop().call_soon(_repeat_cancellation, task)  # the block's own error is raised first
+    async def __aexit__(self, *_: object) -> None:
+        with _anyio_shield():
+            await arun(self._node, self._leave_block_gen(HUNG_MS))
 
     @property
     def _was_cancelled(self) -> bool:

@@ -205,35 +205,6 @@ def test_a_cancelled_task_lets_the_callback_finish_before_it_leaves_the_block(
     assert ended == ["callback", "block"]
 
 
-def test_a_cancellation_during_the_wait_for_a_callback_follows_the_blocks_own_error() -> None:
-    caught: list[str] = []
-
-    async def main(cluster: coordlib.AsyncCluster) -> None:
-        async def on_change(change: object) -> None:
-            has_begun.set()
-            await asyncio.sleep(1)
-            watching.cancel()
-            await asyncio.sleep(1)
-
-        async def watch() -> None:
-            try:
-                async with cluster.map("m").watch(on_change=on_change):
-                    await cluster.map("m").put("a", 1)
-                    await has_begun.wait()
-                    raise ValueError("from the block")
-            except ValueError as error:
-                caught.append(str(error))
-            await asyncio.sleep(1)
-
-        has_begun = asyncio.Event()
-        watching = asyncio.create_task(watch())
-        with pytest.raises(asyncio.CancelledError):
-            await watching
-
-    run_simulated(main)
-    assert caught == ["from the block"]
-
-
 def test_anyio_does_not_keep_cancelling_a_block_that_waits_for_its_callback() -> None:
     """anyio repeats a cancellation in every turn of the event loop, which would keep the processor busy."""
     cancellations: list[int] = []
