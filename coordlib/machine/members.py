@@ -251,11 +251,6 @@ class MemberRegistry(Kind):
             # Otherwise the member has left, and its record is dropped.
         return records
 
-    @query(32, KeyRole.READ_ONLY)
-    def listing(self) -> tuple[list[tuple[str, str, bytes]]]:
-        """Reply with a [node, endpoint, disk id] row for each member, sorted by node."""
-        return (self.all(),)
-
     @query(33, KeyRole.READ_ONLY)
     def date(self) -> tuple[int]:
         """

@@ -11,7 +11,7 @@ TWINS = unit_test(
 MUTANTS = (
     Mutant(
         "returned-worker-is-indexed-despite-its-exclusion",
-        "coordlib 0.4.0: members lease different workers, and ids repeat after a change of leader",
+        "members lease different workers, and ids repeat after a change of leader",
         TWINS,
         [
             Edit(

@@ -9,7 +9,7 @@ _SLOW_DISKS = "tests/simulation/test_slow_disks.py::"
 MUTANTS = (
     Mutant(
         "election-does-not-wait-for-slow-votes",
-        "coordlib 0.4.0: each election times out before its votes are durable, so all locks are lost",
+        "each election times out before its votes are durable, so all locks are lost",
         _SLOW_DISKS + "test_members_with_slow_disks_replace_their_leader_before_a_lock_is_lost[kill-1000]",
         [Edit("coordlib.raft.patience:Patience.for_election", "SYNCS_PER_ELECTION", "_mutant_hit(0)")],
     ),

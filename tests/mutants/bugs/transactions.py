@@ -52,7 +52,7 @@ MUTANTS = (
     ),
     Mutant(
         "recovery-ignores-a-failover",
-        "coordlib 0.4.0: a branch whose commit the standby has missed is rolled back as a duplicate",
+        "a branch whose commit the standby has missed is rolled back as a duplicate",
         integration_test("databases/test_failovers.py", "test_a_commit_that_the_standby_missed_waits_for_an_operator"),
         [Edit("coordlib.txn.recovery:_recover_branch_gen", "return _AFTER_FAILOVER", "_mutant_hit()")],
     ),

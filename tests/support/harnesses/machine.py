@@ -235,7 +235,6 @@ QUERIES: dict[commands.Query[...], bytes] = {
     Locks.acquisition: Locks.acquisition.encode(b"lock", 1, 2),
     MemberRegistry.member_list: MemberRegistry.member_list.encode(),
     MemberRegistry.date: MemberRegistry.date.encode(),
-    MemberRegistry.listing: MemberRegistry.listing.encode(),
     IdWindows.info: IdWindows.info.encode(b"orders"),
     IdWindows.owner: IdWindows.owner.encode(b"orders", 0, 5),
     IdWindows.listing: IdWindows.listing.encode(),

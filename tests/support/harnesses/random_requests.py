@@ -268,7 +268,6 @@ ARGUMENTS: dict[Declared[..., Any], Callable[[RandomRequests], list[Any]]] = {
     Streams.append_events: lambda r: [r.name(), r.events()],
     Streams.remember: lambda r: [r.name(), r.identity(), r.one(1, 2), r.identity()],
     # Queries
-    MemberRegistry.listing: lambda r: [],
     MemberRegistry.date: lambda r: [],
     MemberRegistry.member_list: lambda r: [],
     Locks.acquisition: lambda r: [*r.acquisition()],

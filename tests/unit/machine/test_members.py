@@ -17,7 +17,6 @@ def test_a_new_machine_lists_its_initial_members() -> None:
     expected = [("a", "tcp://a:1", b""), ("b", "tcp://b:1", b"")]
     driver = MachineDriver()
     assert expected == driver.machine.members()
-    assert [[list(item) for item in expected]] == driver.ask(MemberRegistry.listing.encode())
 
 
 def test_a_disk_is_recorded_once() -> None:
