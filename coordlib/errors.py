@@ -174,8 +174,6 @@ class TransactionRefused(UsageError):
 
     `reason` is a stable code for the cause, and the message says what to change. An operation that comes after the end
     of its transaction's block cannot affect the outcome, so it raises a plain `UsageError` instead.
-
-    .. versionadded:: 0.4
     """
 
     code = "transaction-refused"

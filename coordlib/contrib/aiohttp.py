@@ -64,8 +64,6 @@ class ClientMiddleware:
     Raises:
         ConfigError: A service is not of the form "http://host:port" or "http://host:port/prefix", or aiohttp is older
             than version 3.12 or cannot be patched.
-
-    .. versionadded:: 0.3
     """
 
     def __init__(self, origins: str | Iterable[str]) -> None:

@@ -37,8 +37,6 @@ def finish_abandoned_branches(cluster: Cluster | AsyncCluster, connection: Conne
     Raises:
         WaitTimeout: A branch could not be finished. The message names it, and gives the reason.
         UsageError: `cluster` has no registered database, or `connection` is not a `Connection`.
-
-    .. versionadded:: 0.5
     """
     if not isinstance(connection, Connection):
         raise UsageError(

@@ -311,8 +311,6 @@ class ProcessRecorder(TrackingRecorder, ApplicationRecorder, persistence.Process
 class Factory(persistence.InfrastructureFactory[TrackingRecorder]):
     """
     The infrastructure factory that creates an application's recorders. It neither starts nor closes the cluster.
-
-    .. versionadded:: 0.1
     """
 
     CLUSTER_TOPIC = "CLUSTER_TOPIC"

@@ -154,8 +154,6 @@ class Transport(_installed.BaseTransport):  # type: ignore[misc]
 
     Raises:
         ConfigError: A service is not of the form "http://host:port" or "http://host:port/prefix".
-
-    .. versionadded:: 0.1
     """
 
     def __init__(self, origins: str | Iterable[str], *, transport: Any = None) -> None:
@@ -186,8 +184,6 @@ class Transport(_installed.BaseTransport):  # type: ignore[misc]
 class AsyncTransport(_installed.AsyncBaseTransport):  # type: ignore[misc]
     """
     The version of `Transport` for an `AsyncClient`. Cancelling a request aborts the transaction.
-
-    .. versionadded:: 0.1
     """
 
     def __init__(self, origins: str | Iterable[str], *, transport: Any = None) -> None:

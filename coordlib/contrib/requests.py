@@ -51,8 +51,6 @@ class Adapter(HTTPAdapter):
 
     Args:
         options: Keyword arguments for `HTTPAdapter`.
-
-    .. versionadded:: 0.1
     """
 
     __attrs__ = [*HTTPAdapter.__attrs__, "_origins"]  # the attributes that are pickled

@@ -128,8 +128,6 @@ def locking_rows() -> AbstractContextManager[object]:
     Raises:
         ConfigError: No tables are named, or a read in the block is not at READ COMMITTED.
         UsageError: The block writes after a read in autocommit mode. That write has not run.
-
-    .. versionadded:: 0.4
     """
     if not LockedTables.exist:
         raise ConfigError(

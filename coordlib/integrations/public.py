@@ -56,8 +56,6 @@ def defer_until_commit(library: LibraryName, /, *others: LibraryName) -> None:
         UsageError: A name is unknown. The call has no effect.
         ConfigError: A library cannot be imported, in which case the call has no effect. It is also raised if a
             library's version cannot be patched, and every transaction of the process then fails.
-
-    .. versionadded:: 0.3
     """
     # Import all the adapters before installing any, so that a wrong name or a missing library changes nothing.
     adapters = {}
@@ -105,8 +103,6 @@ def independent(target: object = ..., /) -> object:
 
     Raises:
         UsageError: `target` is none of these, or is an engine that is registered as a resource.
-
-    .. versionadded:: 0.3
     """
     if target is ...:  # no argument was given
         return IndependentBlock()

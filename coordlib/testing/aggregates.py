@@ -30,8 +30,6 @@ def stored(type: str, fields: Mapping[str, Any], *, schema: int = 1) -> NewEvent
         type: The name of the event type.
         fields: The event's stored fields.
         schema: The version of the schema that the fields follow.
-
-    .. versionadded:: 0.1
     """
     return NewEvent(type, encode_value(dict(fields)), schema)
 
@@ -50,8 +48,6 @@ class given(Generic[A]):
 
     Attributes:
         aggregate: The aggregate in its current state.
-
-    .. versionadded:: 0.1
     """
 
     def __init__(self, kind: type[A], *events: Any) -> None:

@@ -71,8 +71,6 @@ class PostgreSQLServer(DatabaseServer):
     Raises:
         ServerMissing: PostgreSQL is not installed.
         StartError: initdb failed.
-
-    .. versionadded:: 0.1
     """
 
     users = ("postgres",)
@@ -234,8 +232,6 @@ class MariaDBServer(_MySQLFamilyServer):
     Raises:
         ServerMissing: MariaDB is not installed.
         StartError: The data directory could not be created.
-
-    .. versionadded:: 0.1
     """
 
     # Creating a redo log of the default size, 96 MiB, would take most of the set-up time.
@@ -268,8 +264,6 @@ class MySQLServer(_MySQLFamilyServer):
     Raises:
         ServerMissing: MySQL is not installed.
         StartError: The data directory could not be created.
-
-    .. versionadded:: 0.3
     """
 
     # These options shorten the set-up. The prefix "loose" makes a version of MySQL that lacks the option ignore it.

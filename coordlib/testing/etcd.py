@@ -110,8 +110,6 @@ class EtcdCluster(TemporaryServers):
         ServerMissing: etcd is not installed.
         StartError: The servers failed to start on entering the block, and none is left running. The message includes
             the end of a server's log.
-
-    .. versionadded:: 0.1
     """
 
     def __init__(self, *options: str, count: int = 3, directory: str | None = None) -> None:

@@ -184,8 +184,6 @@ def coordlib_clean_slate(request: pytest.FixtureRequest) -> None:
     Remove all data from the cluster of `--coordlib-local` before the test, and from this process's copies.
 
     Streams continue their numbering, and the ids of appends are remembered. If that matters, use `coordlib_cluster`.
-
-    .. versionadded:: 0.5
     """
     _clean_slate_of(request).clean()
 

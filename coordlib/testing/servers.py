@@ -93,8 +93,6 @@ class DatabaseServer(TemporaryServers):
         ServerMissing: The constructor found that the server is not installed. Nothing was created.
         StartError: The constructor or `start` failed, and no process is left running. The message includes the end of
             the server's log.
-
-    .. versionadded:: 0.1
     """
 
     users: tuple[str, ...] | None = ()

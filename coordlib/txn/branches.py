@@ -220,8 +220,6 @@ class Resource(Recoverable, Generic[C]):
     Attributes:
         name: The name of the resource, which must be the same in every process that uses the same store.
         tag: A short hash of the name.
-
-    .. versionadded:: 0.3
     """
 
     _cluster: bytes | None = None
@@ -288,8 +286,6 @@ class AsyncResource(Resource[C], Generic[C, A]):
     A resource that also has an asynchronous driver. `A` is the type that `AsyncTransaction.enlist` returns.
 
     Recovery runs on threads, so `prepared` and `finish` still block.
-
-    .. versionadded:: 0.3
     """
 
     @abstractmethod
@@ -328,8 +324,6 @@ class Branch(ABC, Generic[C]):
         resource: The resource that began the branch.
         bqual: The branch qualifier that was passed to `Resource.begin`.
         connection: The object through which the application works in the branch.
-
-    .. versionadded:: 0.3
     """
 
     def __init__(self, resource: Recoverable, bqual: bytes, connection: C) -> None:
@@ -413,8 +407,6 @@ class AsyncBranch(Branch[C]):
     A branch on an asynchronous connection. Its coroutines run in the event loop that owns the connection.
 
     It needs the blocking methods too. Other threads call them, for example when a callee receives the outcome.
-
-    .. versionadded:: 0.3
     """
 
     @abstractmethod

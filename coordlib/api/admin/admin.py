@@ -45,8 +45,6 @@ class Admin:
 
         cluster.admin.backup("before-upgrade.backup")
         cluster.admin.members.add("n4", "tcp://10.0.0.4:7400")
-
-    .. versionadded:: 0.2
     """
 
     def __init__(self, node: Node) -> None:
@@ -134,8 +132,6 @@ class Admin:
 
         Raises:
             NoQuorum: No leader responded.
-
-        .. versionadded:: 0.5
         """
         return self._node.run(list_locks_gen(self._node, prefix))
 
@@ -149,8 +145,6 @@ class Admin:
         Raises:
             ConditionFailed: The group has a running worker. Nothing was deleted.
             NoQuorum, CommitTimeout: The group may be only partly deleted. It is safe to call this again.
-
-        .. versionadded:: 0.5
         """
         node = shard_for(self._node, name)
         return node.run(delete_group_gen(node, name))
@@ -159,8 +153,6 @@ class Admin:
 class AsyncAdmin:
     """
     The asyncio version of `Admin`, whose methods must be awaited.
-
-    .. versionadded:: 0.2
     """
 
     def __init__(self, node: Node) -> None:
@@ -198,16 +190,12 @@ class AsyncAdmin:
     async def locks(self, prefix: str = "") -> list[LockSummary]:
         """
         Return the locks that are held, the most contended first. See `Admin.locks`.
-
-        .. versionadded:: 0.5
         """
         return await self._node.arun(list_locks_gen(self._node, prefix))
 
     async def delete_consumer_group(self, name: str) -> bool:
         """
         Delete the position and the parked events of a retired consumer group. See `Admin.delete_consumer_group`.
-
-        .. versionadded:: 0.5
         """
         node = shard_for(self._node, name)
         return await node.arun(delete_group_gen(node, name))

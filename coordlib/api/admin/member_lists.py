@@ -47,8 +47,6 @@ class MemberInfo:
             if the change has only reached some of the shards.
         is_up: True if the member is responding to the leader of every shard.
         since: The revision at which the member was added or last replaced, or 0 for a founding member.
-
-    .. versionadded:: 0.1
     """
 
     name: str

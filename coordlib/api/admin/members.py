@@ -202,8 +202,6 @@ class Members(_MembersBase):
     or a removal raises ConditionFailed if another caller reverts it.
 
     In a sharded cluster, the change is submitted to one shard after another. If the call is interrupted, repeat it.
-
-    .. versionadded:: 0.1
     """
 
     def add(self, name: str, endpoint: str, *, learner: bool = False, timeout: float | None = 60.0) -> None:
@@ -291,8 +289,6 @@ class Members(_MembersBase):
 class AsyncMembers(_MembersBase):
     """
     The asyncio version of `Members`. A change that is cancelled may still take effect, as after a CommitTimeout.
-
-    .. versionadded:: 0.1
     """
 
     async def add(self, name: str, endpoint: str, *, learner: bool = False, timeout: float | None = 60.0) -> None:

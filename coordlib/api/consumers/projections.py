@@ -159,8 +159,6 @@ class Projection(_ProjectionBase, ThreadRunner):
     stops. That process skips the events for which it has no handler, so all of them need the same handlers. If a
     handler raises an exception, the view stays at the previous event and the failed event is retried with increasing
     delays.
-
-    .. versionadded:: 0.1
     """
 
     def position(self) -> int:
@@ -194,8 +192,6 @@ class AsyncProjection(_ProjectionBase, TaskRunner):
     The asyncio version of `Projection`. Its handlers are plain functions, and run on a dedicated thread.
 
     If the projection is cancelled, that thread still finishes its current batch.
-
-    .. versionadded:: 0.1
     """
 
     async def _awork(self, worker: Worker) -> None:

@@ -131,8 +131,6 @@ class Runner:
         The id of the transaction whose databases must commit before this process's worker continues, or None.
 
         Pass it to `coordlib tx show`.
-
-        .. versionadded:: 0.3
         """
         subscription = self._subscription()
         return None if subscription is None else subscription.waiting_for

@@ -37,8 +37,6 @@ def independent_calls() -> Iterator[None]:
     The declaration covers HTTP calls and `cluster.service`, but not calls before or after the block. It also means
     that the calls are independent of the caller's own database work, and that two SQLAlchemy engines for one database
     are independent of each other. Use a plain `with` in asynchronous code too.
-
-    .. versionadded:: 0.2
     """
     block_id = current_context.get().independent_calls_id or object()  # a nested block shares the outer block's id
     with changed_context(independent_calls_id=block_id):

@@ -80,8 +80,6 @@ class FeedIteratorBase(Generic[T]):
 
         Raises:
             UsageError: `grant` is not the grant of a lock or an election, or this is a watch with a callback.
-
-        .. versionadded:: 0.7
         """
         if not isinstance(grant, Grant):
             raise UsageError(f"stop_with() takes the grant of a lock or an election; got {grant!r}")

@@ -22,8 +22,6 @@ class AsyncLock(LockBase, AsyncBlock):
             await invoices.put("next", 1042, guard=grant)
 
     If the task is cancelled while it waits for the lock or releases it, the clean-up continues in the background.
-
-    .. versionadded:: 0.1
     """
 
     async def acquire(self, blocking: bool = True, timeout: float | None = -1) -> Grant | None:

@@ -83,8 +83,6 @@ class Grant:
 
     Attributes:
         name: The name of the lock.
-
-    .. versionadded:: 0.1
     """
 
     def __init__(self, acquisition: _GrantSource) -> None:
@@ -126,8 +124,6 @@ class Grant:
         While the cluster object is closing, the lock stays held and the cluster stays usable, so finish the step in
         progress and then release the lock. Once you have read this property, `Cluster.close` waits for that release, up
         to its timeout, even after `acquire()` or `campaign()`, and when the process exits.
-
-        .. versionadded:: 0.4
         """
         return self._acquisition.should_stop()
 
@@ -138,16 +134,12 @@ class Grant:
         Raises:
             FlavourError: The caller is a task that has awaited the lock. Use `sleep_async`.
             ConfigError: `seconds` is not a valid number of seconds.
-
-        .. versionadded:: 0.4
         """
         self._acquisition.sleep(seconds)
 
     async def sleep_async(self, seconds: float) -> None:
         """
         Sleep without blocking the event loop. See `sleep`.
-
-        .. versionadded:: 0.4
         """
         await self._acquisition.sleep_async(seconds)
 
@@ -206,8 +198,6 @@ def cancel_task(grant: Grant) -> None:
     The task is interrupted at its next `await`, and its `async with` block raises `LockLost` instead of
     `CancelledError`, unless the task has another cancellation that it has not withdrawn with `Task.uncancel`. A task
     that has released the lock in the meantime is not cancelled.
-
-    .. versionadded:: 0.1
     """
     if isinstance(grant, Grant):
         grant._acquisition.cancel_holders()

@@ -87,8 +87,6 @@ class RLock(_Reentrant, Lock):
     An inner acquisition sends no request and returns the same grant, or raises `LockLost` if the lock was lost. The
     options of the outermost acquisition apply. Only the holder can release the lock. The holder is the thread that
     acquired it, or the task if that thread runs an event loop, together with its `contextvars` context.
-
-    .. versionadded:: 0.1
     """
 
     # `threading.Condition` uses these methods to release the lock completely while it waits. It passes the result of
@@ -111,8 +109,6 @@ class RLock(_Reentrant, Lock):
 class AsyncRLock(_Reentrant, AsyncLock):
     """
     An `RLock` for asyncio. It belongs to one task, so even a task started by the holder has to wait for it.
-
-    .. versionadded:: 0.1
     """
 
 
@@ -140,8 +136,6 @@ class Semaphore(_Counting, Lock):
 
     Each permit is a grant with its own token, and becomes free again if its process dies. If processes disagree on the
     number of permits, the smallest number among the holders and the caller applies.
-
-    .. versionadded:: 0.1
     """
 
     def release(self, n: int = 1, *, wait: bool = True) -> None:
@@ -155,8 +149,6 @@ class Semaphore(_Counting, Lock):
 class AsyncSemaphore(_Counting, AsyncLock):
     """
     A `Semaphore` for asyncio.
-
-    .. versionadded:: 0.1
     """
 
     async def release(self, n: int = 1, *, wait: bool = True) -> None:
@@ -210,8 +202,6 @@ class RWLock(_RWLockBase[Lock]):
 
     Readers and writers wait in the same queue, so neither can starve. A reader cannot become the writer without
     releasing the lock first.
-
-    .. versionadded:: 0.1
     """
 
     def __init__(self, spec: LockSpec) -> None:
@@ -221,8 +211,6 @@ class RWLock(_RWLockBase[Lock]):
 class AsyncRWLock(_RWLockBase[AsyncLock]):
     """
     An `RWLock` for asyncio.
-
-    .. versionadded:: 0.1
     """
 
     def __init__(self, spec: LockSpec) -> None:

@@ -365,8 +365,6 @@ class Lock(LockBase):
 
     Entering a `with` block raises `LockTimeout` or `LockCancelled` where `acquire` would return None. Leaving it raises
     `LockLost` if the lock was lost, unless the block is already raising another exception.
-
-    .. versionadded:: 0.1
     """
 
     def __enter__(self) -> Grant:

@@ -66,8 +66,6 @@ class AsyncMap(_AsyncMapReader[K, V]):
         async for change in orders.watch(): ...
 
     A cancelled call may still take effect, just like a call that raised CommitTimeout.
-
-    .. versionadded:: 0.1
     """
 
     def __eq__(self, other: object) -> bool:
@@ -213,8 +211,6 @@ class AsyncMap(_AsyncMapReader[K, V]):
 class AsyncPastMap(_PastBase[K, V], _AsyncMapReader[K, V]):
     """
     The asyncio version of `PastMap`, returned by `AsyncMap.at`. For example: `await m.at(812).get("eur")`.
-
-    .. versionadded:: 0.1
     """
 
     async def get(self, key: K, default: DefaultOrNone = None) -> V | DefaultOrNone:  # type: ignore[assignment]

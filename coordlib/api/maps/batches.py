@@ -311,8 +311,6 @@ class Batch(_BatchBase):
         batch = cluster.compare(Equals(stock, "sku-1", 3)).then(Put(stock, "sku-1", 2))
         if not batch.commit():
             print("the stock has changed")
-
-    .. versionadded:: 0.1
     """
 
     def commit(self) -> BatchResult:
@@ -337,8 +335,6 @@ class AsyncBatch(_BatchBase):
     The asyncio version of `Batch`.
 
     A cancelled commit may still take effect, just like a commit that raised CommitTimeout.
-
-    .. versionadded:: 0.1
     """
 
     async def commit(self) -> BatchResult:

@@ -164,8 +164,6 @@ class Counter(_CounterBase):
 
     Inside a transaction on the same cluster object (see `Cluster.transaction`), `add` and `set` are deferred until the
     commit. Transactions that only add to a counter do not conflict with each other.
-
-    .. versionadded:: 0.1
     """
 
     def value(self) -> int:
@@ -202,8 +200,6 @@ class AsyncCounter(_CounterBase):
     The asyncio version of `Counter`.
 
     A cancelled change may still take effect, just like a change that raised CommitTimeout.
-
-    .. versionadded:: 0.1
     """
 
     async def value(self) -> int:

@@ -102,8 +102,6 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
         Raises:
             UsageError: A key is invalid, or `keys` is a single key such as a str.
-
-        .. versionadded:: 0.5
         """
         wanted = encode_keys(keys)
         _, contents = self._loader.open()
@@ -363,8 +361,6 @@ class EventualMap(_EventualMapBase[K, V]):
     The first use of a map fetches the current contents from a member. If no member replies for a second, or
     `request_timeout` expires, the map logs a warning and continues with the keys that it has. The remaining keys arrive
     later.
-
-    .. versionadded:: 0.1
     """
 
     def flush(self, *, timeout: float | None = -1) -> None:
@@ -412,8 +408,6 @@ class AsyncEventualMap(_EventualMapBase[K, V]):
 
     Only `flush` and watches are awaited. Reads and writes are ordinary calls, such as `online["ada"] = 1`. As a result,
     the first use of a map blocks the event loop while its contents arrive, so access a large map once during start-up.
-
-    .. versionadded:: 0.1
     """
 
     async def flush(self, *, timeout: float | None = -1) -> None:

@@ -93,8 +93,6 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
 
     Inside a transaction on the same cluster object (see `Cluster.transaction`), all reads use one revision and writes
     are deferred until the commit. Methods that normally return the revision of their change return 0 instead.
-
-    .. versionadded:: 0.1
     """
 
     # -- reading
@@ -132,8 +130,6 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
 
         Raises:
             UsageError: A key is invalid, or `keys` is a single key such as a str.
-
-        .. versionadded:: 0.5
         """
         return self._node.run(self._get_many_gen(keys), "maps.get_many", self.name)
 
@@ -419,6 +415,4 @@ class PastMap(_PastBase[K, V], _MapReader[K, V]):
     A read-only view of a map as it was at a given revision, returned by `Map.at`.
 
     `keys()`, `items()`, `values()` and iteration fetch the whole map first. Use `snapshot()` to get a dict.
-
-    .. versionadded:: 0.1
     """

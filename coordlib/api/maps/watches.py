@@ -561,8 +561,6 @@ class Watch(WatchBase[K, V], FeedIterator[Change[K, V]]):
     Leaving the `with` block closes the watch and waits for a running callback, so that the callback stays inside an
     enclosing lock or election. If the callback is still running after 10 seconds, a warning is logged and the caller
     continues. The same happens at once in an event loop, which must not be blocked. `close()` never waits.
-
-    .. versionadded:: 0.1
     """
 
     needs_loop = False
@@ -616,8 +614,6 @@ class AsyncWatch(WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
     With `on_change=`, `async with` waits as `Map.watch` does. Without `async with`, such a watch reports every current
     key first if the reply takes more than a second. Leaving the block waits up to 10 seconds for a running callback,
     even if the task is cancelled, and never cancels the callback.
-
-    .. versionadded:: 0.1
     """
 
     needs_loop = True

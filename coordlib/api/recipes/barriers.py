@@ -292,8 +292,6 @@ class Barrier(_BarrierBase):
     The last party to arrive runs its `action` before the barrier opens. If the action raises, the barrier breaks.
     Timeouts keep running during the action. If a party leaves in the meantime, the action runs again the next time the
     barrier is full.
-
-    .. versionadded:: 0.1
     """
 
     def wait(self, timeout: float | None = -1) -> int:
@@ -345,8 +343,6 @@ class AsyncBarrier(_BarrierBase, AsyncBlock):
 
     It raises `asyncio.BrokenBarrierError`, and entering it with `async with` waits for the other parties. A cancelled
     party leaves in the background without breaking the barrier. The action may be a coroutine function.
-
-    .. versionadded:: 0.1
     """
 
     def _broken_error(self, message: str) -> RuntimeError:

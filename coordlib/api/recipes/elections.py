@@ -233,8 +233,6 @@ class Election(_ElectionBase[Lock]):
     Candidates become leader in order of arrival. Leadership is the grant of a lock, so it has a fencing token, can
     guard writes, and can be lost in the same ways. It is unrelated to the Raft leader of the cluster. You can call
     `leader` and `watch` without campaigning.
-
-    .. versionadded:: 0.1
     """
 
     _lock_class = Lock
@@ -289,8 +287,6 @@ class Election(_ElectionBase[Lock]):
 class AsyncElection(_ElectionBase[AsyncLock], AsyncBlock):
     """
     The asyncio version of `Election`, for use with `async with`. Cancelling a campaign withdraws the candidate.
-
-    .. versionadded:: 0.1
     """
 
     _lock_class = AsyncLock

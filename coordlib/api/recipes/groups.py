@@ -50,8 +50,6 @@ class Roster(Mapping[str, Any]):
 
     Processes that have the same roster distribute keys in the same way. However, they receive a new roster at different
     times, so two members may briefly work on the same key. If that is not acceptable, acquire a lock for the key.
-
-    .. versionadded:: 0.1
     """
 
     def __init__(self, payloads: Mapping[str, Any]) -> None:
@@ -282,8 +280,6 @@ class Group(_GroupBase):
 
     A `Group` object represents at most one member, and only one thread at a time may call its `join` or `leave`. You
     can call `members` and `watch` without joining.
-
-    .. versionadded:: 0.1
     """
 
     def join(self, payload: Any = None, *, member: str | None = None) -> str:
@@ -340,8 +336,6 @@ class AsyncGroup(_GroupBase):
     The asyncio version of `Group`.
 
     If the first `join` is cancelled, it is undone. If `leave` is cancelled, it continues in the background.
-
-    .. versionadded:: 0.1
     """
 
     async def join(self, payload: Any = None, *, member: str | None = None) -> str:

@@ -193,8 +193,6 @@ class Lease(_LeaseBase):
 
     Every method may raise `NoQuorum`, after which nothing has changed. The methods that write may also raise
     `CommitTimeout` or `LeadershipLost`, after which the change may or may not have happened.
-
-    .. versionadded:: 0.1
     """
 
     def acquire(self, *, ttl: float) -> LeaseGrant | None:
@@ -253,8 +251,6 @@ class Lease(_LeaseBase):
 class AsyncLease(_LeaseBase):
     """
     A `Lease` for asyncio. Its keys are interchangeable with those of `Lease`.
-
-    .. versionadded:: 0.1
     """
 
     async def acquire(self, *, ttl: float) -> LeaseGrant | None:

@@ -344,14 +344,10 @@ class Observer(_ObserverBase[T], FeedIterator[T]):
     one. Like a `Watch`, the iterator raises NoQuorum during an outage and can be resumed afterwards. It raises
     ClusterClosed when the cluster is closed. Only one thread at a time may iterate, but any thread may call `close()`
     to stop the iteration. Under a lock or an election, use `stop_with`.
-
-    .. versionadded:: 0.1
     """
 
 
 class AsyncObserver(_ObserverBase[T], AsyncFeedIterator[T]):
     """
     The asyncio version of `Observer`, for use with `async for`. Only one task at a time may iterate over it.
-
-    .. versionadded:: 0.1
     """

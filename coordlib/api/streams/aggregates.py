@@ -75,8 +75,6 @@ class Aggregate:
         id: The name of the aggregate's stream, without the category. It is a str even if you passed an int or a UUID.
         version: The version of the stream, or 0 if it has no events yet or has been deleted.
         position: The position of the aggregate's last event among the events of all streams. See `Projection.wait`.
-
-    .. versionadded:: 0.1
     """
 
     __slots__ = ("_caused", "_refusal", "_snapshot", "id", "position", "version")

@@ -67,8 +67,6 @@ def event(target: Any = None, /, *, upcasters: Sequence[Upcaster] = (), formerly
 
     Raises:
         FlavourError: The method is an `async def` or a generator, or wraps one.
-
-    .. versionadded:: 0.1
     """
 
     def declare(target: Any) -> Any:

@@ -46,8 +46,6 @@ class Event:
 
     `data` is an instance of the event's class if that class was listed in `types`, and a dict otherwise. It is decoded
     on first access, which raises ValueUnreadable if the stored fields do not match the class.
-
-    .. versionadded:: 0.1
     """
 
     __slots__ = ("_data", "_decode", "_recorded")

@@ -247,8 +247,6 @@ class Aggregates(_AggregatesBase[A]):
 
     An id is a non-empty str, an int such as `Ids.mint` returns, or a UUID. It becomes part of the stream's name as
     `str(id)`, so `7` and `"7"` are the same aggregate, whose `id` is `"7"`. Any other id raises `UsageError`.
-
-    .. versionadded:: 0.1
     """
 
     def get(self, id: str | int | UUID) -> A:
@@ -306,8 +304,6 @@ class Aggregates(_AggregatesBase[A]):
 class AsyncAggregates(_AggregatesBase[A]):
     """
     The asyncio version of `Aggregates`.
-
-    .. versionadded:: 0.1
     """
 
     async def get(self, id: str | int | UUID) -> A:

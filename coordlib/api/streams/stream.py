@@ -120,8 +120,6 @@ class Stream(_StreamBase):
 
     Inside a transaction on the same cluster object (see `Cluster.transaction`), `append` is deferred until the commit.
     If the transaction has read a stream or expected a version of it, it conflicts with other appends to that stream.
-
-    .. versionadded:: 0.1
     """
 
     def append(
@@ -214,8 +212,6 @@ class AsyncStream(_StreamBase):
     The asyncio version of `Stream`.
 
     A cancelled `append` may still take effect, just like one that raised CommitTimeout.
-
-    .. versionadded:: 0.1
     """
 
     async def append(

@@ -88,8 +88,6 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
         The id of the transaction whose databases must commit before the next event is delivered, or None.
 
         Pass it to `coordlib tx show`. Any thread may read this property.
-
-        .. versionadded:: 0.3
         """
         wait = self._gate.wait
         return None if wait is None or self._is_closed else text_of(wait.gtid)
@@ -201,8 +199,6 @@ class Subscription(_SubscriptionBase, FeedIterator[Event]):
     subscribe again with `after=error.oldest - 1`. It raises the same error if the position `after` was lost in a
     restore, and you should then rebuild anything derived from the events. It raises NoQuorum if no member has answered
     for `request_timeout` or 6 seconds, whichever is longer.
-
-    .. versionadded:: 0.1
     """
 
 
@@ -212,8 +208,6 @@ class AsyncSubscription(_SubscriptionBase, AsyncFeedIterator[Event]):
 
     Cancelling the task loses no event, because the next iteration returns it. If `after` is omitted, the starting point
     is determined in the same way as for an `AsyncWatch`.
-
-    .. versionadded:: 0.1
     """
 
     def __init__(self, node: Node, after: int | None, types: Sequence[Any], category: str | None) -> None:

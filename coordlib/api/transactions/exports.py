@@ -98,8 +98,6 @@ class ExportedCall:
     Attributes:
         header: The ASCII text to send with the request.
         timeout: The number of seconds after which a response would be too late.
-
-    .. versionadded:: 0.1
     """
 
     def __init__(self, scope: Scope, name: str, header: str, service: str = "") -> None:

@@ -206,8 +206,6 @@ class _CalleeBase(_TransactionBase):
         Lower the limit on the size of `vote`, which is 3,072 bytes by default and never less than 512.
 
         A vote lists every branch that was prepared for this request. If the list does not fit, the vote is "no".
-
-        .. versionadded:: 0.2
         """
         self._request.vote_bytes_max = max(VOTE_BYTES_MIN, min(size_bytes, VOTE_BYTES_MAX))
 
@@ -250,16 +248,12 @@ class CalleeTransaction(_CalleeBase, Transaction):
     "no" after an exception or a call to `fail`, and "yes" otherwise. The block can read maps and take locks, but cannot
     write to maps. Its `on_commit` and `on_abort` hooks run in this process when the outcome arrives, and are lost if
     the process dies first.
-
-    .. versionadded:: 0.1
     """
 
 
 class AsyncCalleeTransaction(_CalleeBase, AsyncTransaction):
     """
     A `CalleeTransaction` for asyncio. Its hooks run in the event loop of its block.
-
-    .. versionadded:: 0.1
     """
 
 

@@ -59,8 +59,6 @@ def raises(*classes: type[Exception]) -> Callable[[F], F]:
         UsageError: A class cannot be declared, or two have the same name. coordlib's own errors cannot be declared,
             because they would describe the host and not the caller. Neither can `Exception`, `StopIteration` or
             `StopAsyncIteration`.
-
-    .. versionadded:: 0.1
     """
     for kind in classes:
         if not (isinstance(kind, type) and issubclass(kind, Exception)):

@@ -72,8 +72,6 @@ class Service(_ServiceBase):
         CallTimeout, CallLost: There was no reply, so the operation may or may not have run. Inside a transaction,
             `TransactionAborted` is raised instead.
         ValueUnreadable: The operation has run, but its result does not match the caller's annotation.
-
-    .. versionadded:: 0.1
     """
 
     @overload
@@ -108,8 +106,6 @@ class Service(_ServiceBase):
 class AsyncService(_ServiceBase):
     """
     A `Service` for asyncio, whose operations must be awaited.
-
-    .. versionadded:: 0.1
     """
 
     @overload

@@ -232,8 +232,6 @@ class Transaction(_TransactionBase):
     It commits at the end of the block, or rolls back if the block raises. `Cluster.transaction` lists the errors. In an
     `async def` whose work runs on threads, such as a FastAPI dependency, use `async with` to avoid blocking the event
     loop.
-
-    .. versionadded:: 0.1
     """
 
     def __enter__(self) -> Self:
@@ -353,8 +351,6 @@ class AsyncTransaction(_TransactionBase, AsyncBlock):
 
     If its task is cancelled before the decision has been sent, the transaction is rolled back. After that, it finishes
     in the background. Its hooks may be `async def` functions.
-
-    .. versionadded:: 0.1
     """
 
     _is_async = True

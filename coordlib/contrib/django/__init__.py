@@ -182,8 +182,6 @@ class TransactionMiddleware:
 
     Only the endpoints in the setting `COORDLIB_PATHS` join. It corresponds to the argument `paths` of
     `coordlib.contrib.web.ASGIMiddleware`.
-
-    .. versionadded:: 0.1
     """
 
     sync_capable = True

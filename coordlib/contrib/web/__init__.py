@@ -145,8 +145,6 @@ class ASGIMiddleware:
     Raises:
         ConfigError: An argument is invalid. Where Starlette may be creating the middleware, which is in a running event
             loop, the lifespan fails to start with this error instead, and every request raises it.
-
-    .. versionadded:: 0.1
     """
 
     _creation_error: Exception | None = None  # set by `_keeping_errors_for_lifespan`
@@ -305,8 +303,6 @@ class WSGIMiddleware:
 
     Raises:
         ConfigError: An option is invalid, or a library cannot be patched. See docs/reference/patches.md.
-
-    .. versionadded:: 0.1
     """
 
     def __init__(

@@ -77,9 +77,6 @@ class Django(AliasResource):
 
     Raises:
         ConfigError: There is no such alias, or `finish_via` is invalid.
-
-    .. versionchanged:: 0.6
-        Added `finish_via`.
     """
 
     @hides_credentials

@@ -483,8 +483,6 @@ class MySQL(MariaDB):
     It takes the same arguments as `MariaDB`, and both classes detect which server they are connected to. The user needs
     the privilege `XA_RECOVER_ADMIN`. If that is missing or a setting is unsafe, the first use raises `ConfigError` with
     the statement that fixes it.
-
-    .. versionadded:: 0.3
     """
 
 

@@ -64,9 +64,6 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
             with it, give all of their parameters. See docs/operate/database-servers.md#pgbouncer.
         parameters: Further arguments for `psycopg.connect`. `connect_timeout` is 5 s by default, or 2 s for each of
             several hosts. It also applies to `connect`.
-
-    .. versionchanged:: 0.6
-        Added `finish_via`.
     """
 
     @hides_credentials

@@ -100,9 +100,6 @@ class SQLAlchemy(EngineResource[Session]):
 
     Raises:
         ConfigError: An option is unknown or invalid.
-
-    .. versionchanged:: 0.6
-        Added `finish_via`.
     """
 
     _DRIVERS = ("postgresql+psycopg", "postgresql+psycopg2", "mysql+pymysql", "mysql+mysqldb")

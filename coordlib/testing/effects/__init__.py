@@ -62,8 +62,6 @@ def report_effects(*, accepted: Iterable[str] = ()) -> AbstractContextManager[ob
 
     Raises:
         ConfigError: An entry of `accepted` has none of these forms. The check has not been turned on.
-
-    .. versionadded:: 0.4
     """
     effect_check = EffectCheck(accepted)
     join_observers.append(effect_check)

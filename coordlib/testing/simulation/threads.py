@@ -47,9 +47,6 @@ class NotSimulated(NotImplementedError):
 
     `restart_on` never applies to it. If the attempt was to use a real cluster, the simulation fails even if the
     application catches this error.
-
-    .. versionchanged:: 0.6
-        It is no longer a `CoordError`, which applications catch in order to carry on after a fault.
     """
 
 
