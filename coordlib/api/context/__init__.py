@@ -2,14 +2,11 @@
 The context in which an operation runs: the current transaction, and the lock that guards a write.
 
 Maps, streams and locks use this package to find out whether their caller is in a transaction. The code that begins and
-ends transactions is in `api.transactions`. Start reading with `scope`.
+ends transactions is in `api.transactions`, and their reads and writes are in `api.buffer`. Start reading with `scope`.
 
 * `scope` decides which code is inside a transaction, and holds the state that this code shares. `lookup` finds
   the caller's transaction.
-* `write_buffer` performs a transaction's reads and holds back its writes. It records them in `read_set` and
-  `write_set`. `retry_queue` makes conflicting transactions take turns, and `savepoints` checks partial rollbacks.
-  `paging` reads a range of keys at one revision, inside or outside a transaction. `atomic` keeps each operation atomic
-  among the transaction's tasks and threads.
+* `savepoints` checks partial rollbacks.
 * `hooks` holds the functions to call when a transaction commits or aborts. `hook_runner` calls them, with the context
   variables that `variables` has captured. `deferral` uses hooks to hold messages back until the commit.
 * `independence` and `declarations` let the application exempt some work from a transaction, or from one of its checks.

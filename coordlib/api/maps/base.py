@@ -19,9 +19,9 @@ from itertools import starmap
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Unpack
 
 from coordlib.api.base import ABSENT, NOT_GIVEN, Absent, K, Node, Revision, V, ask_gen, encode_name
+from coordlib.api.buffer.write_buffer import WriteBuffer
 from coordlib.api.context.guards import Guard, guard_of
 from coordlib.api.context.lookup import check_for_escape, current_buffer
-from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.encoding.codec import CANONICAL, Codec, Span, decode_key, encode_key, key_range
 from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.api.encoding.values import HasValues

@@ -10,10 +10,10 @@ from __future__ import annotations
 from typing import Any, Protocol
 
 from coordlib.api.base import NOT_GIVEN, Node, ask_gen, encode_name
-from coordlib.api.context.atomic import atomic
+from coordlib.api.buffer.atomic import atomic
+from coordlib.api.buffer.write_buffer import WriteBuffer
 from coordlib.api.context.guards import EncodedGuard, Guard, guard_of
 from coordlib.api.context.lookup import check_for_escape, current_buffer
-from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.routing import shard_for
 from coordlib.config.model import plain_name
 from coordlib.errors import UsageError

@@ -28,7 +28,7 @@ from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 
 from coordlib.api.activities import HUNG_MS, POLL_SECONDS, Activity, ActivityKind
 from coordlib.api.base import ABSENT, Absent, Node, Revision, ask_gen, encode_name, ensure_running
-from coordlib.api.context.paging import scan_gen
+from coordlib.api.buffer.paging import scan_gen
 from coordlib.api.encoding.codec import Span, decode_key, encode_key
 from coordlib.api.feeds.feed import RETRY_SECONDS
 from coordlib.api.feeds.iterators import AsyncFeedIterator, FeedIterator, FeedIteratorBase

@@ -16,10 +16,10 @@ from typing import Any, Final, NamedTuple, cast
 from uuid import UUID
 
 from coordlib.api.base import Node, ask_gen, encode_name
-from coordlib.api.context.atomic import atomic
+from coordlib.api.buffer.atomic import atomic
+from coordlib.api.buffer.write_buffer import WriteBuffer
 from coordlib.api.context.guards import EncodedGuard
 from coordlib.api.context.lookup import check_for_escape, current_buffer
-from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.feeds.positions import join, part_of, parts_of, widen_error, with_part
 from coordlib.api.routing import Shard, ask_each_gen, count_gen
 from coordlib.api.streams.events import NewEvent, RecordedEvent

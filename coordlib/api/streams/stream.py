@@ -12,9 +12,9 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from coordlib.api.base import NOT_GIVEN, Node, ask_gen, encode_name
+from coordlib.api.buffer.write_buffer import WriteBuffer
 from coordlib.api.context.guards import Guard, guard_of
 from coordlib.api.context.lookup import check_for_escape, current_buffer, unsupported_in_transaction
-from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.encoding.codec import encode_value
 from coordlib.api.routing import ask_each_gen, stream_shard
 from coordlib.api.stored_names import StoredNames

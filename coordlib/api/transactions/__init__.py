@@ -13,7 +13,7 @@ Several objects could be called "the transaction", and each has one job:
 * `Work` is what the commit protocol knows: the id, the deadline and the participants. It is a `TransactionRecord` in
   the initiator, and a `ServiceBranch` in a callee.
 
-`TransactionBlock`, `Scope` and `WriteBuffer` are in `coordlib.api.context`, and `Work` is in `coordlib.txn`.
+`TransactionBlock` and `Scope` are in `api.context`, `WriteBuffer` is in `api.buffer`, and `Work` is in `coordlib.txn`.
 
 The modules of this package, in an order for reading:
 

@@ -25,7 +25,7 @@ import pytest
 
 import coordlib
 import coordlib.types
-from coordlib.api.context.write_buffer import WriteBuffer
+from coordlib.api.buffer.write_buffer import WriteBuffer
 from coordlib.databases.sqlite import SQLite
 from coordlib.errors import ClusterClosed, LockLost, SessionExpired, StaleGrant
 from coordlib.operations.parallel import Stages, do_all

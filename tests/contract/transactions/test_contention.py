@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import coordlib
-from coordlib.api.context import retry_queue
+from coordlib.api.buffer import retry_queue
 from coordlib.api.encoding.codec import encode_key
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.errors import TransactionConflict, VoteMissing

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
-from coordlib.api.context.write_buffer import WriteBuffer
+from coordlib.api.buffer.write_buffer import WriteBuffer
 from coordlib.api.encoding.codec import encode_key, encode_value
 from coordlib.machine.counters import Counters
 from coordlib.machine.maps import Maps

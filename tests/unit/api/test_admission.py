@@ -14,9 +14,9 @@ from typing import Any, cast
 import pytest
 
 import coordlib
+from coordlib.api.buffer.write_buffer import WriteBuffer
 from coordlib.api.context import ranks
 from coordlib.api.context.scope import Scope, ScopeRole, TransactionBlock
-from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.locks.acquisition import hold_references
 from coordlib.api.transactions import admission
 from coordlib.errors import Overloaded, TransactionAborted

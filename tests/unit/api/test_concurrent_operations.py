@@ -19,7 +19,7 @@ from uuid import UUID
 
 import pytest
 
-from coordlib.api.context.write_buffer import WriteBuffer
+from coordlib.api.buffer.write_buffer import WriteBuffer
 from coordlib.api.encoding.codec import encode_key, encode_value
 from coordlib.api.maps.base import _MapBase
 from coordlib.api.maps.counters import _CounterBase

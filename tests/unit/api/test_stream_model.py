@@ -12,8 +12,8 @@ from uuid import UUID
 import pytest
 
 import coordlib
+from coordlib.api.buffer.write_buffer import WriteBuffer
 from coordlib.api.context.scope import Scope, ScopeRole, TransactionBlock
-from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.streams.aggregates import SNAPSHOT
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.reading import Reading, ReadingAll

@@ -27,7 +27,7 @@ from __future__ import annotations
 from itertools import count
 from typing import Final, NoReturn
 
-from coordlib.api.context.write_buffer import WriteBuffer
+from coordlib.api.buffer.write_buffer import WriteBuffer
 from coordlib.cbor import decode, encode
 from coordlib.errors import HeuristicOutcome, TransactionAborted, TransactionConflict
 from coordlib.machine import commands

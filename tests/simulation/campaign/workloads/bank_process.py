@@ -11,7 +11,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from coordlib.api.context.write_buffer import WriteBuffer
+from coordlib.api.buffer.write_buffer import WriteBuffer
 from coordlib.api.locks.acquisition import Acquisition
 from coordlib.cbor import decode, encode
 from coordlib.errors import (

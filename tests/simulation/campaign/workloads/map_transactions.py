@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from coordlib.api.base import Node
-from coordlib.api.context.write_buffer import WriteBuffer
+from coordlib.api.buffer.write_buffer import WriteBuffer
 from coordlib.api.encoding.codec import encode_key
 from coordlib.api.maps.backends import MapBackend, TransactionMap
 from coordlib.api.maps.base import _MapBase

@@ -34,10 +34,10 @@ from itertools import islice
 from typing import Any, Final
 
 from coordlib.api.base import Node, ask_gen
-from coordlib.api.context import paging
-from coordlib.api.context.read_set import ReadSet, Scan, describe_read
-from coordlib.api.context.retry_queue import RetryTicket
-from coordlib.api.context.write_set import Place, Write, WriteSet
+from coordlib.api.buffer import paging
+from coordlib.api.buffer.read_set import ReadSet, Scan, describe_read
+from coordlib.api.buffer.retry_queue import RetryTicket
+from coordlib.api.buffer.write_set import Place, Write, WriteSet
 from coordlib.api.encoding.codec import EVERYTHING, Span
 from coordlib.api.routing import together
 from coordlib.errors import ForkedError, RevisionCompacted, TransactionAborted, UsageError

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any, TypeVar, cast
 
-from coordlib.api.context.write_buffer import WriteBuffer
+from coordlib.api.buffer.write_buffer import WriteBuffer
 from coordlib.operations.request import OpGen, Step
 
 __all__ = ["atomic"]
