@@ -19,7 +19,7 @@ from coordlib.api.cluster.base import ReadMode
 from coordlib.api.cluster.node_factories import Isolation
 from coordlib.api.consumers.consumer_groups import AsyncConsumerGroup, ConsumerGroup, ParkedEvent
 from coordlib.api.consumers.projections import AsyncProjection, Projection
-from coordlib.api.ids import AsyncIds, Ids
+from coordlib.api.ids.generators import AsyncIds, Ids
 from coordlib.api.locks.async_lock import AsyncLock
 from coordlib.api.locks.grants import Grant, GrantState, GrantStateName
 from coordlib.api.locks.inspection import Contender, ContenderState, LockInfo, LockInfoState

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 
-from coordlib.api.id_windows import WINDOW_MS_MAX, layout_of
+from coordlib.api.ids.windows import WINDOW_MS_MAX, layout_of
 from coordlib.cli.client import PAGE, Client
 from coordlib.cli.options import add_actions, add_restore_options
 from coordlib.cli.output import show

@@ -30,8 +30,8 @@ from coordlib.txn.branches import (
     StagedBranch,
     Vote,
 )
-from coordlib.txn.frameworks import DatabaseName
 from coordlib.txn.gtid import BranchName, text_of
+from coordlib.txn.orms import DatabaseName
 
 __all__ = [
     "AdapterBranch",

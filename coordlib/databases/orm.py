@@ -27,8 +27,8 @@ from coordlib.operations.parallel import Stages
 from coordlib.sql.statements import Impact
 from coordlib.system import fork
 from coordlib.txn.branches import BranchFailed, StagedBranch, Vote
-from coordlib.txn.frameworks import FrameworkBranch, FrameworkResource
 from coordlib.txn.gtid import text_of
+from coordlib.txn.orms import FrameworkBranch, FrameworkResource
 
 __all__ = [
     "Adapter",

@@ -29,11 +29,11 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from coordlib.databases.base import sqlstate_of, unwrap
+from coordlib.databases.view_batches import running_batch
 from coordlib.errors import RefusalReason, UsageError
 from coordlib.patches.thread_pools import PoolJob, Submitter, running_job
 from coordlib.sql.statements import Dialect, Impact, Statement
-from coordlib.txn.frameworks import CurrentTransaction, DatabaseName
-from coordlib.txn.view_batches import running_batch
+from coordlib.txn.orms import CurrentTransaction, DatabaseName
 
 __all__ = ["OutsideConnection", "beside_batch", "note_statement", "refusal"]
 
@@ -234,7 +234,7 @@ def beside_batch(dbapi_connection: Any, dialect: Dialect, statement: Statement) 
     Return a context manager in which a registered ORM may run `statement` outside a transaction.
 
     Raise `UsageError` if a projection is applying a batch of events, and the statement would write on a connection
-    other than the batch's own. See `txn.view_batches`.
+    other than the batch's own. See `databases.view_batches`.
     """
     batch = running_batch()
     if batch is None or dbapi_connection is batch.connection:

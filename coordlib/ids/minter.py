@@ -2,7 +2,7 @@
 The thread-safe minter, which generates ("mints") unique ids without asking the cluster for each one.
 
 An id consists of a time unit, a sequence number and a worker number. The cluster grants each process a window, which is
-a range of units in which only this process may use a certain worker number. `coordlib.api.id_windows` obtains the
+a range of units in which only this process may use a certain worker number. `coordlib.api.ids.windows` obtains the
 windows, passes them to the minter, and *renews* a window by having the cluster extend it before it ends.
 
 The minter counts in ticks (see `block`). With 12 sequence bits, tick 4096 is the first id of unit 1. Ticks are reserved

@@ -67,7 +67,7 @@ def _wrap_request(dispatch: Function) -> Function:
 @dataclass(frozen=True)
 class _AppState:
     """
-    What the hooks of a request need from Flask. This implements `coordlib.txn.frameworks.HookState`.
+    What the hooks of a request need from Flask. This implements `coordlib.txn.orms.HookState`.
 
     Attributes:
         app: The application that serves the request.

@@ -14,6 +14,8 @@ Most of it is based on the *status*, which is the dict in which a member describ
     metrics     Prometheus
     tracing     OpenTelemetry
 
-Only the last three need optional dependencies. No member or client depends on this package, and it never handles map
-values or event data.
+`lock_listing` lists the locks that are held, for both the API and the status page.
+
+Only `web`, `metrics` and `tracing` need optional dependencies. No member or client depends on this package, and it
+never handles map values or event data.
 """

@@ -29,9 +29,9 @@ from coordlib.monitoring.health import (
     format_duration,
     format_size,
 )
+from coordlib.monitoring.lock_listing import LockSummary, contention_order, name_before, summaries_gen
 from coordlib.monitoring.observer import MonitoringClient
 from coordlib.monitoring.overview_table import RECENT_MAX, ROWS_MAX, OverviewTable, format_count
-from coordlib.node.client.lock_listing import LockSummary, contention_order, name_before, summaries_gen
 from coordlib.node.loop import wall_ms
 from coordlib.operations.request import run
 from coordlib.txn.gtid import mint_ms_of, text_of

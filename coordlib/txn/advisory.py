@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from coordlib.sql.statements import Impact, Statement
-from coordlib.txn.frameworks import FrameworkBranch
+from coordlib.txn.orms import FrameworkBranch
 from coordlib.txn.participants import LocalParticipant, Participant, framework_branches
 
 __all__ = ["HELD_AT_VOTE", "HELD_OUTSIDE", "RELEASED_EARLY", "AdvisoryLocks", "may_have_written"]

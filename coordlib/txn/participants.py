@@ -30,7 +30,7 @@ from coordlib.txn.branches import (
     StagedBranch,
     Vote,
 )
-from coordlib.txn.frameworks import FrameworkBranch
+from coordlib.txn.orms import FrameworkBranch
 
 __all__ = [
     "RETRY_SECONDS",

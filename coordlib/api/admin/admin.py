@@ -26,7 +26,7 @@ from coordlib.config.model import check_name
 from coordlib.errors import CommitTimeout, ConditionFailed, UsageError
 from coordlib.machine.map_arguments import HISTORY_SIZES
 from coordlib.machine.maps import Maps
-from coordlib.node.client.lock_listing import LockSummary, contention_order, summaries_gen
+from coordlib.monitoring.lock_listing import LockSummary, contention_order, summaries_gen
 from coordlib.operations.request import Do, OpGen, Pause
 from coordlib.storage.backups import BackupStream, BackupWriter
 from coordlib.wire.messages import Piece, RequestKind

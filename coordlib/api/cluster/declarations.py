@@ -24,8 +24,8 @@ from coordlib.config.directories import check_data_path
 from coordlib.errors import UsageError
 from coordlib.system import triggers
 from coordlib.txn.branches import Resource
-from coordlib.txn.frameworks import FrameworkResource
 from coordlib.txn.gtid import cluster_tag
+from coordlib.txn.orms import FrameworkResource
 
 __all__ = ["declare_resource", "service_decorator"]
 

@@ -31,12 +31,12 @@ from typing import Any, Final, NamedTuple
 from coordlib import databases
 from coordlib.api.feeds.positions import parts_of, with_part
 from coordlib.databases.sqlalchemy import detach
+from coordlib.databases.view_batches import only_writing_through
 from coordlib.errors import ConditionFailed, UsageError
 from coordlib.system import fork
 from coordlib.system.triggers import VIEW_BATCH
 from coordlib.timeouts import TIMED_OUT, add_timeout_note, describe_times
 from coordlib.txn.gtid import TAG_SIZE, BranchName
-from coordlib.txn.view_batches import only_writing_through
 
 __all__ = ["Checkpoint", "DatabaseView", "overtaken"]
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from coordlib.api.context.ranks import rank_in_context
 from coordlib.api.context.scope import changed_context
+from coordlib.databases.view_batches import current_batch
 from coordlib.patches.thread_pools import current_job
-from coordlib.txn.view_batches import current_batch
 
 __all__ = ["IndependentBlock"]
 

@@ -29,5 +29,5 @@ The modules of this package, in an order for reading:
 * `admission` limits the transactions that run at once, and `stalls` finishes those whose event loop is blocked.
 * `coordinator` is shared by all transactions of a cluster object. It assigns their ids (`gtids`), and has the `agent`
   that finishes interrupted commits, with `forgetting` and `search_state`. `migrations` waits for that agent before a
-  schema migration.
+  schema migration, for as long as `branch_wait` decides.
 """

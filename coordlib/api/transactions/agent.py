@@ -44,9 +44,9 @@ from coordlib.operations.request import FOREVER_MS, OpGen
 from coordlib.system.threads import DaemonThread
 from coordlib.txn.branches import Recoverable
 from coordlib.txn.commit_context import CommitContext, Unfinished
-from coordlib.txn.frameworks import FrameworkResource
 from coordlib.txn.gtid import mint_ms_of, text_of
 from coordlib.txn.journal_resource import JournalResource
+from coordlib.txn.orms import FrameworkResource
 from coordlib.txn.participants import abandon_branches, needs_event_loop
 from coordlib.txn.recovery import InDoubt, recover_gen, retry_unfinished_gen
 from coordlib.txn.recovery_requests import process_name_of

@@ -23,7 +23,7 @@ from coordlib.operations.aio import running_loop
 from coordlib.sql.statements import Statement
 from coordlib.txn.advisory import RELEASED_EARLY
 from coordlib.txn.branches import Branch, Resource
-from coordlib.txn.frameworks import DatabaseName, InThread, Origin, OrmSessions
+from coordlib.txn.orms import DatabaseName, InThread, Origin, OrmSessions
 
 __all__ = ["AutoEnlister", "AutoEnlisterFinder"]
 
@@ -32,7 +32,7 @@ S = TypeVar("S", bound=OrmSessions)
 
 @dataclass(frozen=True)
 class AutoEnlisterFinder:
-    """The `txn.frameworks.TransactionFinder` of the cluster object that `node` belongs to."""
+    """The `txn.orms.TransactionFinder` of the cluster object that `node` belongs to."""
 
     node: Node
 
@@ -60,7 +60,7 @@ class AutoEnlister:
     An adapter through which an ORM automatically enlists in the current transaction.
 
     It gives the adapters in `coordlib.databases` a narrow view of a `Scope`. It implements
-    `txn.frameworks.CurrentTransaction`, which documents the properties and methods.
+    `txn.orms.CurrentTransaction`, which documents the properties and methods.
     """
 
     scope: Scope

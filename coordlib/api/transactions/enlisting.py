@@ -20,7 +20,7 @@ from coordlib.api.transactions.opening import aopen_branch, branch_of, open_bran
 from coordlib.errors import UsageError
 from coordlib.operations.request import OpGen
 from coordlib.txn.branches import Branch, Resource
-from coordlib.txn.frameworks import FrameworkBranch
+from coordlib.txn.orms import FrameworkBranch
 
 __all__ = ["aenlist", "enlist"]
 

@@ -21,11 +21,11 @@ from typing import Final
 
 from coordlib.api.base import Node
 from coordlib.api.transactions.agent import RecoveryAgent
+from coordlib.api.transactions.branch_wait import BranchWait
 from coordlib.databases.listing import ListedBranch
 from coordlib.errors import CoordError, WaitTimeout
 from coordlib.system import monotonic_ms
 from coordlib.txn.gtid import cluster_tag, resource_tag, text_of
-from coordlib.txn.migrations import BranchWait
 
 __all__ = ["finish_abandoned"]
 

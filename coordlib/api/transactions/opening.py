@@ -20,7 +20,7 @@ from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.pool import start_thread
 from coordlib.operations.request import Do, OpGen, Together
 from coordlib.txn.branches import AsyncBranch, AsyncResource, Branch, ConnectedTooLate, Recoverable, Resource
-from coordlib.txn.frameworks import FrameworkBranch
+from coordlib.txn.orms import FrameworkBranch
 from coordlib.txn.participants import LocalParticipant, check_can_prepare
 
 __all__ = ["aopen_branch", "branch_of", "late_connection_error", "open_branch"]

@@ -41,7 +41,7 @@ from coordlib.databases.row_locks import LockingBlock
 from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted, UsageError
 from coordlib.ids.layout import DEFAULT, Layout
 from coordlib.integrations.observers import join_observers
-from coordlib.txn.frameworks import process_hook_states
+from coordlib.txn.orms import process_hook_states
 
 __all__ = ["TransactionMiddleware", "id_default", "lock", "register_databases"]
 

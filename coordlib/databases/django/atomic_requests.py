@@ -19,7 +19,7 @@ from coordlib.databases.postgresql.protocol import PostgreSQLBase
 from coordlib.databases.row_locks import explain_earlier_lock
 from coordlib.errors import UsageError
 from coordlib.sql.statements import PLAIN_READ, Impact, Statement
-from coordlib.txn.frameworks import CurrentTransaction
+from coordlib.txn.orms import CurrentTransaction
 
 if TYPE_CHECKING:  # it needs a driver that the application may lack
     from coordlib.databases.mariadb.resource import MariaDB

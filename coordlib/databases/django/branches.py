@@ -24,7 +24,7 @@ from coordlib.operations.request import Do
 from coordlib.sql.statements import PLAIN_READ, Impact, Statement
 from coordlib.txn.aborts import text_of_error
 from coordlib.txn.branches import BranchFailed, Vote
-from coordlib.txn.frameworks import CurrentTransaction, DatabaseName, FrameworkBranch, Origin
+from coordlib.txn.orms import CurrentTransaction, DatabaseName, FrameworkBranch, Origin
 from coordlib.txn.refusals import as_refusal
 
 # isort: split

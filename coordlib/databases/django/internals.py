@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from coordlib.databases.base import missing_driver
 from coordlib.databases.cursors import STATEMENT_METHODS
 from coordlib.databases.django import catalogue
-from coordlib.txn.frameworks import Origin
+from coordlib.txn.orms import Origin
 
 try:
     from django import db

@@ -28,11 +28,11 @@ from coordlib.databases.django.settings import configured_aliases
 from coordlib.databases.orm import watching_if_open
 from coordlib.databases.outside import OutsideConnection, beside_batch, refusal
 from coordlib.databases.pools import CONNECT_S
+from coordlib.databases.view_batches import running_batch
 from coordlib.frameworks import independent_aliases
 from coordlib.patches.thread_pools import current_job
 from coordlib.sql.settings import Assignment
 from coordlib.sql.statements import Dialect, Impact, Statement, describe
-from coordlib.txn.view_batches import running_batch
 
 # isort: split
 from django.db.backends.base.base import BaseDatabaseWrapper

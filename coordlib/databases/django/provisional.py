@@ -21,7 +21,7 @@ from coordlib.databases.postgresql.connection import TransactionStatus
 from coordlib.databases.postgresql.local_settings import SettingChanges, current_values_sql, has_deferred_triggers_sql
 from coordlib.sql.lexer import text_of
 from coordlib.sql.statements import Dialect, Impact, Statement, read_savepoint
-from coordlib.txn.frameworks import CurrentTransaction
+from coordlib.txn.orms import CurrentTransaction
 
 __all__ = ["ProvisionalCommits"]
 

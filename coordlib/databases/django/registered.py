@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from coordlib.databases.orm import Adapter, OrmResource, watching_if_open
 from coordlib.databases.pools import CONNECT_S
-from coordlib.txn.frameworks import CurrentTransaction
+from coordlib.txn.orms import CurrentTransaction
 
 # isort: split
 from django.db.backends.base.base import BaseDatabaseWrapper

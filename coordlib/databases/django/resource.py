@@ -41,7 +41,7 @@ from coordlib.frameworks import HookContext, frameworks, independent_aliases
 from coordlib.system import fork
 from coordlib.txn.aborts import text_of_error
 from coordlib.txn.branches import Finish, PreparedBranch
-from coordlib.txn.frameworks import TransactionFinder, process_hook_states
+from coordlib.txn.orms import TransactionFinder, process_hook_states
 
 # isort: split
 from django import conf, db

@@ -46,8 +46,8 @@ from coordlib.errors import ConfigError, UsageError, invariant
 from coordlib.sql.lexer import Dialect
 from coordlib.txn.aborts import text_of_error
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, ResourceBusy, Vote
-from coordlib.txn.frameworks import DatabaseName
 from coordlib.txn.gtid import FORMAT_ID, BranchName, bqual_text, gtrid_of, parse_bqual, parse_gtrid
+from coordlib.txn.orms import DatabaseName
 from coordlib.txn.refusals import RefusedConfigError
 
 __all__ = ["MariaDB", "MariaDBBranch", "MySQL", "OnePhaseMariaDB", "OrmMariaDB"]

@@ -55,8 +55,8 @@ from coordlib.system import is_readable
 from coordlib.txn.aborts import text_of_error
 from coordlib.txn.advisory import HELD_AT_VOTE, RELEASED_EARLY
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, ResourceBusy, Vote
-from coordlib.txn.frameworks import DatabaseName
 from coordlib.txn.gtid import FORMAT_ID, parse_postgresql_gid, postgresql_gid, text_of, with_evidence
+from coordlib.txn.orms import DatabaseName
 from coordlib.txn.refusals import RefusedConfigError
 
 __all__ = ["AsyncPostgreSQLBranch", "PostgreSQLBase", "PostgreSQLBranch"]

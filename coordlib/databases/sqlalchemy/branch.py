@@ -31,7 +31,7 @@ from coordlib.operations.request import Do
 from coordlib.sql.statements import Impact, Statement
 from coordlib.txn.aborts import text_of_error
 from coordlib.txn.branches import Branch, BranchFailed, Vote
-from coordlib.txn.frameworks import CurrentTransaction, DatabaseName
+from coordlib.txn.orms import CurrentTransaction, DatabaseName
 
 # isort: split
 from sqlalchemy.exc import IntegrityError

@@ -30,7 +30,7 @@ from coordlib.databases.sqlalchemy.sharing import SharedConnection
 from coordlib.databases.sqlalchemy.unregistered import guard_engines
 from coordlib.errors import ConfigError, UsageError
 from coordlib.txn.branches import Finish, PreparedBranch, Recoverable
-from coordlib.txn.frameworks import CurrentTransaction, TransactionFinder
+from coordlib.txn.orms import CurrentTransaction, TransactionFinder
 
 # isort: split
 from sqlalchemy.engine import Engine

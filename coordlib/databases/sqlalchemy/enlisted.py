@@ -13,7 +13,7 @@ from typing import Any
 from coordlib.databases.sqlalchemy.pool import checkout_of
 from coordlib.databases.sqlalchemy.session_state import changed_objects, checkouts_of
 from coordlib.databases.sqlalchemy.sharing import DISCARDED
-from coordlib.txn.frameworks import CurrentTransaction
+from coordlib.txn.orms import CurrentTransaction
 
 # isort: split
 from sqlalchemy import event

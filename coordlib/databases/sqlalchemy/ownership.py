@@ -43,7 +43,7 @@ from coordlib.databases.sqlalchemy.session_state import (
     has_unfinished_work,
 )
 from coordlib.operations.request import Do
-from coordlib.txn.frameworks import CurrentTransaction
+from coordlib.txn.orms import CurrentTransaction
 
 # isort: split
 from sqlalchemy.orm import InstanceState, Session
@@ -271,7 +271,7 @@ class SessionOwnership:
 
 class UsedSessions:
     """
-    The sessions that have been used in one transaction. This implements `coordlib.txn.frameworks.OrmSessions`.
+    The sessions that have been used in one transaction. This implements `coordlib.txn.orms.OrmSessions`.
 
     Inside a transaction, a session's commit is undone if the transaction aborts. The session takes it for a real
     commit, so an abort also has to undo what each flush did to the objects, such as marking them as saved.

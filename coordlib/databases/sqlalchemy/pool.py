@@ -29,13 +29,13 @@ from coordlib.databases.outside import OutsideConnection, beside_batch, note_sta
 from coordlib.databases.sqlalchemy import internals
 from coordlib.databases.sqlalchemy.borrowers import UNFINISHED, Borrower
 from coordlib.databases.sqlalchemy.sharing import SharedConnection
+from coordlib.databases.view_batches import running_batch
 from coordlib.errors import UsageError
 from coordlib.patches.thread_pools import current_job
 from coordlib.sql.settings import UNKNOWN_SETTING
 from coordlib.sql.statements import DRIVER_ACCESS, Dialect, Impact, Statement
 from coordlib.txn.aborts import quote_error
-from coordlib.txn.frameworks import CurrentTransaction
-from coordlib.txn.view_batches import running_batch
+from coordlib.txn.orms import CurrentTransaction
 
 # isort: split
 from sqlalchemy.engine import Connection, Engine

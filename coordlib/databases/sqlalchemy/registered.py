@@ -21,7 +21,7 @@ from coordlib.databases.sqlalchemy.pool import Checkout, JoiningResource, checko
 from coordlib.databases.sqlalchemy.unregistered import independent_dialects
 from coordlib.errors import UsageError
 from coordlib.sql.statements import PLAIN_READ, Dialect, describe
-from coordlib.txn.frameworks import CurrentTransaction, TransactionFinder
+from coordlib.txn.orms import CurrentTransaction, TransactionFinder
 
 # isort: split
 from sqlalchemy import event

@@ -36,7 +36,7 @@ from coordlib.databases.watchdog import connect_in_time
 from coordlib.errors import FlavourError
 from coordlib.system import fork
 from coordlib.txn.branches import AsyncResource, Branch
-from coordlib.txn.frameworks import CurrentTransaction
+from coordlib.txn.orms import CurrentTransaction
 
 # isort: split
 from sqlalchemy.engine import Engine

@@ -16,7 +16,7 @@ from coordlib.databases.sqlalchemy.enlisted import EnlistedSession
 from coordlib.databases.sqlalchemy.ownership import SessionOwnership, UsedSessions
 from coordlib.databases.sqlalchemy.pool import IN_USE
 from coordlib.databases.sqlalchemy.session_state import engines_in_use
-from coordlib.txn.frameworks import CurrentTransaction
+from coordlib.txn.orms import CurrentTransaction
 
 # isort: split
 from sqlalchemy import event

@@ -48,7 +48,7 @@ from coordlib.errors import RefusalReason, TransactionRefused, UsageError
 from coordlib.sql.statements import DRIVER_ACCESS, Impact, Statement
 from coordlib.txn.aborts import text_of_error
 from coordlib.txn.advisory import RELEASED_EARLY
-from coordlib.txn.frameworks import UNCOMMITTED
+from coordlib.txn.orms import UNCOMMITTED
 from coordlib.txn.refusals import as_refusal
 
 # isort: split

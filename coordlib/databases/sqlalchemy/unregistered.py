@@ -28,7 +28,7 @@ from coordlib.databases.sqlalchemy import catalogue
 from coordlib.errors import UsageError
 from coordlib.patches.thread_pools import current_job
 from coordlib.sql.statements import DRIVER_ACCESS, Dialect, Statement
-from coordlib.txn.frameworks import CurrentTransaction
+from coordlib.txn.orms import CurrentTransaction
 
 __all__ = ["guard_engines", "independent_dialects", "mark_as_independent"]
 

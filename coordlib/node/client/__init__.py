@@ -14,5 +14,4 @@ The other modules are outside the kernel:
 
 * `driver` is the thread that runs the kernel and performs its I/O.
 * `supervisor` is a second thread, which keeps this host's member running.
-* `lock_listing` lists the locks that are held, for both the API and the status page.
 """

@@ -15,7 +15,7 @@ from __future__ import annotations
 from typing import Final
 
 from coordlib.node.actions import Actions
-from coordlib.node.disk_log.peers import Peer, Peers
+from coordlib.node.peers import Peer, Peers
 from coordlib.wire.messages import MemberList
 
 __all__ = ["EndpointSearch"]

@@ -47,7 +47,7 @@ from coordlib.errors import NotLeader, StartError
 from coordlib.machine.members import REPLACED
 from coordlib.machine.snapshots import SnapshotSink
 from coordlib.node.actions import Actions
-from coordlib.node.disk_log.peers import Peers
+from coordlib.node.peers import Peers
 from coordlib.node.timers import NEVER
 from coordlib.raft.messages import Entry
 from coordlib.wire.messages import Announce, Form

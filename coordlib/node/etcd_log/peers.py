@@ -21,9 +21,9 @@ from typing import Any
 
 from coordlib.machine.members import MemberRecord
 from coordlib.node.actions import Actions
-from coordlib.node.disk_log.peers import Peers
 from coordlib.node.etcd_log.keyring import Keyring
 from coordlib.node.etcd_log.layout import MEMBERS, MemberEntry, members_in
+from coordlib.node.peers import Peers
 from coordlib.wire.messages import Announce
 
 __all__ = ["EtcdPeers"]

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from coordlib.machine.transactions import Transactions
-from coordlib.node.disk_log.peers import Peers
 from coordlib.node.member.group import ConsensusGroup
 from coordlib.node.member.profiles import Profiles
 from coordlib.node.membership import Membership
+from coordlib.node.peers import Peers
 
 __all__ = ["members_status", "transactions_status"]
 

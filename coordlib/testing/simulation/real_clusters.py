@@ -15,7 +15,7 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from coordlib.api.cluster.node import ClusterNode, existing_nodes
-from coordlib.api.ids import Generators
+from coordlib.api.ids.generators import Generators
 from coordlib.api.maps.sequential import _SequentialBase
 from coordlib.api.routing import root_of
 from coordlib.ids.minter import Minter

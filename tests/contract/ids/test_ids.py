@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import coordlib
-from coordlib.api.id_windows import FIRST_WINDOW_MS, WINDOW_MS_MAX
+from coordlib.api.ids.windows import FIRST_WINDOW_MS, WINDOW_MS_MAX
 from coordlib.ids.layout import COORDLIB_EPOCH_MS, DEFAULT, DISCORD, JS53, SONYFLAKE, TWITTER, Layout
 from coordlib.machine import commands
 from coordlib.machine.id_arguments import DEFAULT_EPOCH_MS

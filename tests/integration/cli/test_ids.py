@@ -7,7 +7,7 @@ import time
 import pytest
 
 from coordlib import Cluster
-from coordlib.api.id_windows import WINDOW_MS_MAX
+from coordlib.api.ids.windows import WINDOW_MS_MAX
 from coordlib.cli import main
 from coordlib.ids import DEFAULT, JS53, LAYOUTS, Layout, from_base32, from_hex
 from tests.support.command_line import CommandLine

@@ -67,7 +67,7 @@ MUTANTS = (
         Seeds(0),
         [
             Edit(
-                "coordlib.api.id_windows:WindowKeeper._renew_gen",
+                "coordlib.api.ids.windows:WindowKeeper._renew_gen",
                 "            reply = yield Request(RequestKind.COMMAND, body, FOREVER_MS)\n",
                 "            hoped = lease.until_unit + wanted_ms // self.layout.unit_ms\n"
                 "            self.minter.extend(_mutant_hit(hoped), self.minter.info().now_unit)\n"

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 import coordlib
-from coordlib.api.id_windows import AHEAD_MS, FIRST_WINDOW_MS, WINDOW_MS_MAX, WindowKeeper
-from coordlib.api.ids import _IdsBase
+from coordlib.api.ids.generators import _IdsBase
+from coordlib.api.ids.windows import AHEAD_MS, FIRST_WINDOW_MS, WINDOW_MS_MAX, WindowKeeper
 from coordlib.cbor import decode, encode
 from coordlib.ids.layout import DEFAULT, Layout
 from coordlib.ids.minter import NeedsWait

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, NoReturn
 
-from coordlib.api.ids import _IdsBase
+from coordlib.api.ids.generators import _IdsBase
 from coordlib.cbor import decode
 from coordlib.errors import DefiniteError, NotHolder
 from coordlib.ids.layout import Layout

@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from coordlib.api.id_windows import WindowKeeper
-from coordlib.api.ids import _IdsBase
+from coordlib.api.ids.generators import _IdsBase
+from coordlib.api.ids.windows import WindowKeeper
 from coordlib.errors import ClusterClosed, ConditionFailed, IdLeaseExpired, Overloaded, QuotaExceeded, UsageError
 from coordlib.ids.inspecting import IdInfo
 from coordlib.ids.layout import Layout

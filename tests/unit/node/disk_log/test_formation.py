@@ -18,9 +18,9 @@ from coordlib.machine import commands
 from coordlib.machine.consequences import Applied
 from coordlib.machine.sessions import Sessions
 from coordlib.node.actions import Actions
-from coordlib.node.disk_log.disk_identity import OwnDisk
-from coordlib.node.disk_log.peers import Peers
+from coordlib.node.disk_identity import OwnDisk
 from coordlib.node.membership import Membership
+from coordlib.node.peers import Peers
 from coordlib.raft.messages import Entry, EntryKind
 from coordlib.storage.base import DiskIdentity
 from coordlib.testing.simulation.member_process import MemberProcess

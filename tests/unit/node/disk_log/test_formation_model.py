@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 from coordlib.node.actions import Actions
-from coordlib.node.disk_log.disk_identity import OwnDisk
+from coordlib.node.disk_identity import OwnDisk
 from coordlib.node.disk_log.formation import Formation
-from coordlib.node.disk_log.peers import Peers
 from coordlib.node.membership import Membership
+from coordlib.node.peers import Peers
 from coordlib.storage.base import FORMAT_VERSION, DiskIdentity
 from coordlib.wire.messages import Announce, Form
 

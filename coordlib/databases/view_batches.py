@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from coordlib.errors import UsageError
-from coordlib.txn.frameworks import FrameworkBranch
+from coordlib.txn.orms import FrameworkBranch
 from coordlib.txn.participants import LocalParticipant, Participant
 
 __all__ = ["ViewBatch", "current_batch", "only_writing_through", "running_batch"]

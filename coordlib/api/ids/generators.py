@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, Self, TypeVar, cast
 
 from coordlib.api.base import Node, ask_gen
-from coordlib.api.id_windows import WINDOW_MS_MAX, WindowKeeper, layout_of, replicated_fields
+from coordlib.api.ids.windows import WINDOW_MS_MAX, WindowKeeper, layout_of, replicated_fields
 from coordlib.config.model import milliseconds
 from coordlib.databases.django.migrations import deconstruct_default
 from coordlib.errors import (

@@ -13,10 +13,10 @@ import pytest
 from coordlib.errors import MemberRemoved, StartError
 from coordlib.machine.members import MemberRecord
 from coordlib.node.actions import Actions, Redirect
-from coordlib.node.disk_log.disk_identity import OwnDisk
+from coordlib.node.disk_identity import OwnDisk
 from coordlib.node.disk_log.endpoint_search import SEARCH_SECONDS, EndpointSearch
-from coordlib.node.disk_log.peers import Peers
 from coordlib.node.membership import Membership
+from coordlib.node.peers import Peers
 from coordlib.storage.base import DiskIdentity
 from coordlib.wire.messages import Announce, Form, MemberList, Refusal
 

@@ -23,7 +23,7 @@ from coordlib import cbor
 from coordlib.errors import MemberRemoved, StartError
 from coordlib.machine.members import MemberRecord
 from coordlib.node.actions import Actions, Redirect
-from coordlib.node.disk_log.disk_identity import OwnDisk
+from coordlib.node.disk_identity import OwnDisk
 from coordlib.node.membership import Membership
 from coordlib.wire.messages import Announce, Form, MemberList, MemberStatus, Profile, Refusal
 
