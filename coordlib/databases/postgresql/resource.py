@@ -1,7 +1,7 @@
 """
 The public class `PostgreSQL`, which lets a database take part in transactions through psycopg 3.
 
-`protocol` implements branches and two-phase commit for any driver. This module adds what depends on psycopg: opening
+`protocol` and `branch` implement two-phase commit for any driver. This module adds what depends on psycopg: opening
 connections, and a second pool for the asynchronous ones.
 
 There are four ways to begin a branch. `begin`, which is inherited, and `abegin` use one of the resource's own
@@ -20,8 +20,9 @@ from coordlib.credentials import hides_credentials
 from coordlib.databases.base import check_configure, missing_driver
 from coordlib.databases.flows import arun
 from coordlib.databases.pools import CONNECT_S, CONNECTIONS_MAX, IDLE_S_MAX, IdleConnections, default_connect_s
+from coordlib.databases.postgresql.branch import AsyncPostgreSQLBranch, PostgreSQLBranch
 from coordlib.databases.postgresql.connection import DriverConnection, TransactionStatus
-from coordlib.databases.postgresql.protocol import AsyncPostgreSQLBranch, PostgreSQLBase, PostgreSQLBranch
+from coordlib.databases.postgresql.protocol import PostgreSQLBase
 from coordlib.databases.postgresql.second_route import check_finish_via
 from coordlib.errors import ConfigError, FlavourError, UsageError
 from coordlib.txn.branches import AsyncResource, ConnectedTooLate

@@ -14,7 +14,8 @@ from coordlib.databases.sqlalchemy.savepoints import ROLL_BACK_TO_SAVEPOINT, SET
 from coordlib.sql.statements import Impact, Statement
 
 if TYPE_CHECKING:  # it needs a driver
-    from coordlib.databases.mariadb.resource import MariaDB, MariaDBBranch
+    from coordlib.databases.mariadb.branch import MariaDBBranch
+    from coordlib.databases.mariadb.resource import MariaDB
 
 
 __all__ = ["MariaDBSavepoint"]

@@ -21,6 +21,7 @@ from collections.abc import Callable
 from typing import Any, ClassVar, Final
 
 from coordlib.databases.flows import Rows
+from coordlib.databases.postgresql.branch import PostgreSQLBranch
 from coordlib.databases.postgresql.connection import TransactionStatus
 from coordlib.databases.postgresql.local_settings import (
     IDENTITY_SETTINGS,
@@ -29,7 +30,7 @@ from coordlib.databases.postgresql.local_settings import (
     current_values_sql,
     has_deferred_triggers_sql,
 )
-from coordlib.databases.postgresql.protocol import PostgreSQLBase, PostgreSQLBranch
+from coordlib.databases.postgresql.protocol import PostgreSQLBase
 from coordlib.databases.sqlalchemy.savepoints import ROLL_BACK_TO_SAVEPOINT, SET_SAVEPOINT
 from coordlib.errors import TransactionRefused, UsageError
 from coordlib.sql.statements import Impact, Statement

@@ -54,7 +54,8 @@ import psycopg
 import pytest
 
 from coordlib.api.transactions import agent
-from coordlib.databases.mariadb.resource import MariaDB, MariaDBBranch
+from coordlib.databases.mariadb.branch import MariaDBBranch
+from coordlib.databases.mariadb.resource import MariaDB
 from coordlib.databases.postgresql.resource import PostgreSQLBranch
 from coordlib.errors import CoordError, HeuristicOutcome, TransactionAborted, TransactionOutcomeUnknown
 from coordlib.machine.transactions import Transactions

@@ -27,7 +27,7 @@ from coordlib.contrib.httpx import AsyncTransport
 from coordlib.contrib.web import ASGIMiddleware, independent_calls
 from coordlib.databases import SQLAlchemy
 from coordlib.databases.connection_limit import ConnectionLimit
-from coordlib.databases.postgresql.protocol import AsyncPostgreSQLBranch
+from coordlib.databases.postgresql.branch import AsyncPostgreSQLBranch
 from coordlib.errors import Overloaded, TransactionAborted
 from tests.support.databases import INSERT, AnyDatabase, Postgres, sql
 from tests.support.programs import until
