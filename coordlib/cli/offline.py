@@ -15,12 +15,11 @@ import argparse
 import os
 import time
 from collections.abc import Iterable
-from datetime import UTC, datetime
 from typing import Any, Final
 
 from coordlib.cli.ids import time_ms
 from coordlib.cli.options import add_setting_options
-from coordlib.cli.output import show
+from coordlib.cli.output import format_time, show
 from coordlib.cli.settings import member_arguments
 from coordlib.config.model import ClientSettings, Tuning, check_name, check_secrets, milliseconds
 from coordlib.errors import ConfigError, UsageError
@@ -38,7 +37,6 @@ __all__ = [
     "add_member_options",
     "check_owner",
     "events_limit",
-    "format_time",
     "load_settings",
     "print_next_steps",
     "query_statuses",
@@ -194,7 +192,3 @@ def print_next_steps(values: dict[str, Any], machine: Machine) -> None:
     others = [f"{name}={endpoint}" for name, endpoint in values["members"].items() if name != node]
     show(f"     coordlib members add {' '.join(others) or 'NAME=ENDPOINT ...'}")
     show("3. Restart all applications. If they use transactions, check their logs for branches that are in doubt.")
-
-
-def format_time(unix_ms: int) -> str:
-    return datetime.fromtimestamp(unix_ms / 1000, UTC).isoformat(timespec="seconds")

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import sys
+from datetime import UTC, datetime
 
 from coordlib.credentials import redact
 from coordlib.escaping import printable, printable_lines
 
-__all__ = ["show", "show_error"]
+__all__ = ["format_time", "show", "show_error"]
 
 
 def show(*lines: object, flush: bool = False) -> None:
@@ -19,3 +20,7 @@ def show_error(message: str) -> None:
     """Print a message, which may have several lines, to standard error. Credentials in it are redacted."""
     if sys.stderr is not None:  # if it is closed, `print` would fall back to standard output
         print(printable_lines(redact(message)), file=sys.stderr)
+
+
+def format_time(unix_ms: int) -> str:
+    return datetime.fromtimestamp(unix_ms / 1000, UTC).isoformat(timespec="seconds")

@@ -18,14 +18,13 @@ from coordlib.cli.offline import (
     add_member_options,
     check_owner,
     events_limit,
-    format_time,
     load_settings,
     print_next_steps,
     query_statuses,
     refuse_leader,
 )
 from coordlib.cli.options import ENVIRONMENT_HELP, add_restore_options
-from coordlib.cli.output import show
+from coordlib.cli.output import format_time, show
 from coordlib.cli.settings import stored_cluster
 from coordlib.errors import UsageError
 from coordlib.node.loop import wall_ms

@@ -40,18 +40,18 @@ def stages_of(flow: Flow[Any]) -> Stages:
         yield
 
 
-async def arun(flow: Flow[T]) -> T:
-    """Run a generator of asynchronous database operations (a `Flow`), awaiting each one, and return its result."""
-    resume: Callable[[Any], Awaitable[Any]] = flow.send
+async def arun(flow: Flow[T], wait: Callable[[Any], Awaitable[Any]] = lambda awaitable: awaitable) -> T:
+    """Run a flow on an asynchronous driver, awaiting `wait` of whatever it yields, and return its result."""
+    resume: Callable[[Any], Any] = flow.send
     value = None
     while True:
         try:
-            awaitable = resume(value)
+            yielded = resume(value)
         except StopIteration as stop:
             result: T = stop.value
             return result
         try:
-            value = await awaitable
+            value = await wait(yielded)
             resume = flow.send
         except BaseException as error:
             # Pass on every error, including a cancellation, so that the flow can clean up.

@@ -16,9 +16,9 @@ import argparse
 from typing import Final
 
 from coordlib.cli.ids import time_ms
-from coordlib.cli.output import show
+from coordlib.cli.output import format_time, show
 from coordlib.cli.tx.client import TxBranch, TxClient, TxState, parse_bqual
-from coordlib.cli.tx.texts import describe_branch, describe_note, describe_outcome, format_time
+from coordlib.cli.tx.texts import describe_branch, describe_note, describe_outcome
 from coordlib.errors import ConditionFailed, KeyMissing, UsageError
 from coordlib.machine.transaction_replies import TxStatus, TxVerdict
 from coordlib.machine.transactions import Transactions

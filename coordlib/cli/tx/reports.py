@@ -19,9 +19,9 @@ from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from coordlib.cli.client import PAGE, format_records
-from coordlib.cli.output import show
+from coordlib.cli.output import format_time, show
 from coordlib.cli.tx.client import TxBranch, TxClient, TxState
-from coordlib.cli.tx.texts import ABORT_REASONS, describe_branch, describe_note, describe_outcome, format_time, label_of
+from coordlib.cli.tx.texts import ABORT_REASONS, describe_branch, describe_note, describe_outcome, label_of
 from coordlib.errors import UsageError
 from coordlib.machine.transaction_replies import HeuristicRow, TxRow, TxStatus
 from coordlib.monitoring.health import IN_DOUBT_MS_MAX, format_duration

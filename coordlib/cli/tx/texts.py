@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
 from typing import Final
 
+from coordlib.cli.output import format_time
 from coordlib.cli.tx.client import NO_RECORD, TxBranch, TxState
 from coordlib.machine.transaction_replies import HeuristicRow, TxStatus
 from coordlib.txn.branches import Finish
@@ -63,7 +63,3 @@ def label_of(note: HeuristicRow) -> str:
 
 def describe_note(note: HeuristicRow) -> str:
     return f"branch {note.bqual.hex()}: {note.outcome}, {format_time(note.date_ms)}, {note.person}"
-
-
-def format_time(time_ms: int) -> str:
-    return datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="seconds")

@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from sqlalchemy.engine import Engine
 
 from coordlib.databases.base import sqlstate_of
-from coordlib.databases.flows import Flow, Rows
+from coordlib.databases.flows import Flow, Rows, arun
 from coordlib.databases.postgresql import asyncpg_internals
 from coordlib.databases.postgresql.connection import DriverConnection, TransactionStatus
 from coordlib.databases.postgresql.protocol import PostgreSQLBase
@@ -47,6 +47,10 @@ _CONNECTION_LOST: Final = ("08", "57P")
 """The SQLSTATE prefixes for a connection exception, and for a server that has ended the session."""
 
 
+async def _wait_in_greenlet(yielded: Any) -> Any:
+    return await_only(yielded) if inspect.isawaitable(yielded) else yielded
+
+
 class BridgedPostgreSQL(PostgreSQLBase):
     """A variant of the PostgreSQL adapter that works on the synchronous `Engine` inside a SQLAlchemy `AsyncEngine`."""
 
@@ -57,20 +61,8 @@ class BridgedPostgreSQL(PostgreSQLBase):
 
     def run(self, flow: Flow[T]) -> T:
         """Run `flow` to its end, awaiting whatever it yields and passing the result or the error back to it."""
-        resume: Callable[[Any], Any] = flow.send
-        value = None
-        while True:
-            try:
-                yielded = resume(value)
-            except StopIteration as stop:
-                result: T = stop.value
-                return result
-            try:
-                value = await_only(yielded) if inspect.isawaitable(yielded) else yielded
-                resume = flow.send
-            except BaseException as error:  # the flow also handles cancellation
-                resume = flow.throw
-                value = error
+        # This coroutine is never suspended, because it waits by switching greenlets. So it runs like a blocking flow.
+        return super().run(arun(flow, _wait_in_greenlet).__await__())
 
     def fileno(self, connection: Any) -> int:
         """Return the file descriptor of one of the adapter's connections, or of a DBAPI connection of the engine."""

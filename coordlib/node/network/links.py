@@ -29,6 +29,7 @@ from coordlib.node.network.acceptor import Acceptor
 from coordlib.node.network.connection import Batch, FaultLog, MemberListener, PeerConnection, PeerListener
 from coordlib.node.network.handshake_failures import explain_incoming_failure, explain_outgoing_failure
 from coordlib.node.timers import Timer
+from coordlib.operations.backoff import backoff
 from coordlib.wire.channel import Channel, ChannelIdentity, Opened
 from coordlib.wire.handshake_initiator import Initiator, RehelloWanted, Rejected
 from coordlib.wire.handshake_responder import Responder
@@ -81,7 +82,7 @@ class _Dialer:
         self.is_transport_up = False
         self.is_established = False  # the handshake is done
         self.hello_sent_ms = 0
-        self.hello_wait_ms = HELLO_AGAIN_MS  # how long to wait for the WELCOME
+        self.hello_pauses = 0  # how often the wait for the WELCOME has been doubled
         self.established_ms = 0  # when the last handshake was completed
 
     @property
@@ -387,9 +388,9 @@ class Links:
                 needs_rekey = dialer.initiator.needs_rekey((now - dialer.established_ms) / 1000)
                 if needs_rekey and now - dialer.hello_sent_ms >= HELLO_AGAIN_MS:
                     self._send_hello(dialer, now, is_rekey=True)
-            elif now - dialer.hello_sent_ms >= dialer.hello_wait_ms:
+            elif now - dialer.hello_sent_ms >= backoff(dialer.hello_pauses, HELLO_AGAIN_MS, HELLO_AGAIN_MS_MAX):
                 if not self._identity.is_member:
-                    dialer.hello_wait_ms = min(2 * dialer.hello_wait_ms, HELLO_AGAIN_MS_MAX)
+                    dialer.hello_pauses += 1
                 self._send_hello(dialer, now)
 
     def _restart_handshake(self, dialer: _Dialer, now: int) -> None:
@@ -399,7 +400,7 @@ class Links:
         Because this discards the old keys, the peer is first reported to the kernel as down.
         """
         self._stop_sending(dialer)
-        dialer.hello_wait_ms = HELLO_AGAIN_MS
+        dialer.hello_pauses = 0
         self._send_hello(dialer, now)
 
     def _send_hello(self, dialer: _Dialer, now: int, *, is_rekey: bool = False) -> None:
