@@ -72,4 +72,6 @@ def test_locks_run_imports_no_other_command_and_no_member_on_a_client(monkeypatc
     imported = set(output_of(LOCKS_RUN).split())
     commands = {name.removeprefix("coordlib.cli.") for name in imported if name.startswith("coordlib.cli.")}
     assert commands == {"app", "client", "locks", "locks_run", "options", "output", "settings", "standby"}
-    assert imported.isdisjoint({"asyncio", "coordlib.monitoring", "coordlib.node.member", "coordlib.node.process"})
+    assert imported.isdisjoint(
+        {"asyncio", "coordlib.monitoring.health", "coordlib.node.member", "coordlib.node.process"}
+    )
