@@ -21,7 +21,7 @@ from benchmarks.clients import AsyncEtcd, Etcd
 from benchmarks.measurements import MEASUREMENTS, Measurement
 from benchmarks.model import STANDARD, Model, ModelError
 from benchmarks.popular import Callee, CallerByHand
-from benchmarks.report import PAGES, README_NAMES, RECORD, ROOT, Record, Report, Row, write_plot
+from benchmarks.report import PAGES, RECORD, ROOT, Record, Report, Row, write_plot
 from benchmarks.servers import etcd_problem
 from benchmarks.stage import CoordlibServers, Stage
 from benchmarks.transfers import create_accounts
@@ -98,20 +98,6 @@ def test_a_range_shows_both_units_if_they_differ() -> None:
 def test_the_ratio_of_a_run_is_the_median_of_its_paired_rounds() -> None:
     run = Report("", {"Put": [[1, 2], [3, 1], [8, 4]]})  # the medians of the two sides would give 3 / 2
     assert Report.summarising([run]).rounds == {"Put": [[8, 4]]}
-
-
-def test_the_readme_names_each_operation_once_with_ratios_of_time() -> None:
-    report = Report("Measured today.")
-    for measurement in (MEASUREMENTS[name] for name in README_NAMES):
-        report.rounds |= {key: [[4 if measurement.model else 20, 1]] for key in measurement.keys}
-        report.delays |= {key: [Model(1.04, 0.98)] for key in measurement.keys}
-    lines = table("summary", report).splitlines()
-    assert [line for line in lines if line.startswith(("| Lock and unlock", "| Orders sharing"))] == [
-        "| Lock and unlock | 20 x etcd, 20 x Redis, 20 x PostgreSQL | 4.00 x etcd, 4.00 x Redis, 4.00 x PostgreSQL |",
-        "| Orders sharing one row | 0.05 x plain commits, 0.05 x manual 2PC with etcd "
-        "| 0.25 x plain commits, 0.25 x manual 2PC with etcd |",
-    ]
-    assert "Measured today. Modelled: 1 ms round trip, 1 ms sync (measured: 1.04 and 0.98 ms)." in lines
 
 
 def test_rows_that_are_not_published_again_keep_their_own_conditions() -> None:

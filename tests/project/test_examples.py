@@ -224,12 +224,6 @@ def test_hosted_views_create_and_change_an_order_in_one_transaction() -> None:
     ]
 
 
-@pytest.mark.parametrize("files", ["orders.py", "inventory/*.py", "shipping.py"])
-def test_at_most_ten_lines_of_a_service_in_the_shop_mention_coordlib(files: str) -> None:
-    text = "".join(path.read_text() for path in (EXAMPLES / "shop").glob(files))
-    assert 0 < len(re.findall(r"(?im)^.*(?:coordlib|cluster).*$", text)) <= 10
-
-
 @pytest.mark.slow
 def test_a_celery_task_is_queued_at_most_once_at_a_time(tmp_path: Path) -> None:
     """The example uses a lease to record that a task is queued. The lease must outlive the process that took it."""

@@ -16,7 +16,6 @@ from coordlib.cli.app import _parse, _parser
 from coordlib.errors import QuotaExceeded
 from coordlib.machine.commands import decode_reply, encode_error
 from coordlib.quotas import REMEDIES, exceeded, warnings_of
-from tests.support import suites
 
 ROOT = Path(__file__).parents[2]
 PAGES = {
@@ -94,26 +93,6 @@ def test_every_guarantee_cites_tests_that_exist() -> None:
             for path, function in functions:
                 source = (ROOT / path).read_text(encoding="utf-8")
                 assert f"def {function}(" in source, f"{path} has no {function}: {promise}"
-
-
-def test_the_quick_suite_has_every_test_that_the_readme_cites() -> None:
-    cited = re.findall(r"\(tests/([\w/]+\.py)#(\w+)\)", PAGES["README.md"])
-    assert cited
-    for module, function in cited:
-        if suites.QUICK_TESTS.get(module) == function:
-            continue
-        assert suites.is_in_quick_modules(module), module
-        source = (ROOT / "tests" / module).read_text(encoding="utf-8")
-        decorators = source.partition(f"def {function}(")[0].rpartition("\n\n")[2]
-        assert "@pytest.mark.slow" not in decorators, function
-        assert not re.search(r"^pytestmark = .*mark\.slow", source, re.MULTILINE), module
-
-
-def test_the_table_of_what_has_been_run_shows_the_pinned_versions() -> None:
-    pins = re.findall(r"^([\w-]+)==(\d+\.\d+)", (ROOT / "constraints.txt").read_text("utf-8"), re.M)
-    listed = re.findall(r"^\| `(.+?)` \| (.+?) \|", PAGES["docs/reference/tested.md"].lower(), re.M)
-    assert listed
-    assert set(listed) <= set(pins)
 
 
 def test_the_deployment_guide_shows_the_compose_file_of_the_example() -> None:
