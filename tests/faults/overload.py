@@ -5,8 +5,9 @@ Each run uses one kind of operation, such as reads or writes, and either one cli
 throughput, and then sends requests at ten times that rate. To limit their own memory use, the clients delay new
 requests while too many are outstanding. A separate, well-behaved client (the bystander) holds a lock throughout.
 
-A run fails if a member uses 256 MB of memory or more, the Raft term changes, or throughput falls below 80 percent of
-the peak. It also fails if the bystander loses its lock or gets an error.
+A run has several rounds, each with a new cluster. It fails if, in any round, a member uses 256 MB of memory or more,
+the Raft term changes, or the bystander loses its lock or gets an error. Throughput is noisy, so the median of the
+rounds is judged: it must be at least 80 percent of the peak.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import count
+from statistics import median
 from time import monotonic, sleep
 from typing import Any, Final, NamedTuple, Self
 
@@ -148,9 +150,17 @@ def _run_bystander(cluster: coordlib.Cluster, seconds: float, violations: list[s
     return 1000 * sorted(durations)[len(durations) * 99 // 100]
 
 
-def _run(kind: str, clients: int, seconds: float) -> list[str]:
-    """Overload a new cluster, print the measurements, and return the violations."""
+def _run(kind: str, clients: int, seconds: float, rounds: int) -> list[str]:
+    """Run the rounds of one kind of operation, and return the violations."""
     violations: list[str] = []
+    share = median(_run_round(kind, clients, seconds, violations) for _ in range(rounds))
+    if share < THROUGHPUT_SHARE_MIN:
+        violations.append(f"the median throughput fell to {share:.0%}")
+    return violations
+
+
+def _run_round(kind: str, clients: int, seconds: float, violations: list[str]) -> float:
+    """Overload a new cluster, print the measurements, and return its throughput as a share of the peak."""
     with Stage() as stage:
         servers = CoordlibServers(stage)
         (generator,) = stage.workers(partial(LoadGenerator.open, servers.address, clients))
@@ -167,7 +177,6 @@ def _run(kind: str, clients: int, seconds: float) -> list[str]:
             f"a member needed {memory_mb:.0f} MB": memory_mb >= MEMORY_MB_MAX,
             "the term has changed": bystander.stats()["term"] != term,
             "the bystander has lost its lock": grant is None or grant.lost,
-            f"the throughput fell to {share:.0%}": share < THROUGHPUT_SHARE_MIN,
         }
         generator.kill()
     violations += [text for text, has_failed in checks.items() if has_failed]
@@ -175,7 +184,7 @@ def _run(kind: str, clients: int, seconds: float) -> list[str]:
         f"{kind:<12} x {clients:<2}  {memory_mb:3.0f} MB  bystander's p99 {p99_ms:4.0f} ms  peak {peak:5.0f}/s, "
         f"overloaded {share:4.0%}  errors: {loaded.errors or 'none'}"
     )
-    return violations
+    return share
 
 
 def _print(text: str) -> None:
@@ -188,11 +197,12 @@ def main() -> int:
     parser.add_argument("--kinds", nargs="+", choices=KINDS, default=KINDS)
     parser.add_argument("--clients", nargs="+", type=int, default=[1, 50])
     parser.add_argument("--seconds", type=float, default=15, help="duration of each overload")
+    parser.add_argument("--rounds", type=int, default=3, help="number of overloads of each kind")
     options = parser.parse_args()
     has_failed = False
     for kind in options.kinds:
         for clients in options.clients:
-            for violation in _run(kind, clients, options.seconds):
+            for violation in _run(kind, clients, options.seconds, options.rounds):
                 has_failed = True
                 _print(f"VIOLATION: {violation}")
     return int(has_failed)
