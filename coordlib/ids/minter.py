@@ -42,7 +42,7 @@ from coordlib.system import fork
 __all__ = ["Minter", "MinterInfo", "NeedsWait", "NeedsWindow", "local_clock_ns"]
 
 # The number of ids in a chunk. Creating a chunk takes a microsecond, which is negligible per id. Chunks must stay short
-# because mint_many() builds a list of the unused ids to give them back. Sizes from 64 to 1024 measured equally fast.
+# because mint_many() builds a list of the unused ids to give them back. Any size from 64 to 1024 is equally fast.
 _CHUNK_SIZE: Final = 256
 # A time before any clock reading. A chunk with this deadline is checked before its next use.
 _LONG_AGO: Final = -(1 << 127)
