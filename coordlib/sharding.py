@@ -1,5 +1,5 @@
 """
-The mapping from names to shards, and from shards to endpoints and directories. See docs/internals/adr/0015-shards.md.
+The mapping from names to shards, and from shards to endpoints and directories.
 
 Each shard is a separate Raft group. Every member runs all the shards, each with its own endpoint and directory. A
 cluster "without shards" has exactly one.
@@ -9,6 +9,11 @@ without braces is normally its own tag. Names with the same tag are therefore al
 
 The wire protocol and the disk layout depend on these mappings. They must never change, or existing clusters would look
 for their data in the wrong shard.
+
+Clients route their own requests, because a process in front of the shards would decrypt them all on one core. A
+transaction cannot span shards, because a shard would have to prepare, and then every command and read, even in a
+cluster without shards, would have to respect the keys of prepared transactions. Streams without braces stay on shard 0,
+because applications rely on one order of all events and store positions in 64 bits.
 """
 
 from __future__ import annotations

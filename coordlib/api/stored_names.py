@@ -15,7 +15,11 @@ is one sign, and inheritance between the classes is another.
   other class are unlikely to appear, a warning is logged instead.
 
 Invariant: a cluster object never uses two classes under one name without an error or a warning, unless their
-declarations show that this is intended. See docs/internals/adr/0074-names-of-events.md.
+declarations show that this is intended.
+
+The record belongs to a cluster object because one for the process would refuse programs that use two clusters, and one
+in the cluster would refuse a class that has moved to another module. One sign is not enough, because a new class that
+takes over an old name on purpose looks just like one that reuses it by accident.
 """
 
 from __future__ import annotations

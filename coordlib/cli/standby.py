@@ -16,7 +16,13 @@ one.
 
 The member stops when the command exits, and the application may be slow to start it again. The command therefore does
 not exit while other users of its lock depend on the member for a quorum. It waits for one *turn* of each, which lasts
-until that process has acquired the lock once and released it. See ADRs 58 and 73.
+until that process has acquired the lock once and released it.
+
+The command also exits once the others have a quorum without it, because a service's turn never ends. Neither an exit
+status nor a time limit could tell a service from a migration. Leaving the member behind for the server to adopt would
+avoid the wait, but every process of an init container dies with it. Waiting for the users of all locks would block a
+boot behind a lock that is never released. The lock is released before the member stops, because the release needs the
+quorum.
 """
 
 from __future__ import annotations

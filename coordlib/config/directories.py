@@ -1,4 +1,9 @@
-"""The settings that name directories: checking their paths, and creating the development cluster of `local_dir`."""
+"""
+The settings that name directories: checking their paths, and creating the development cluster of `local_dir`.
+
+`local_dir` differs from `local()` in that all processes and cluster objects share one cluster, which survives a reload.
+It is never a default, because a missing setting in production would then give each host its own locks.
+"""
 
 from __future__ import annotations
 

@@ -29,7 +29,8 @@ _TIMEOUTS: Final = {
     "lock_timeout": "20s",  # web servers commonly kill a worker after 30 seconds
     # A request may lock a row on one connection, and then update it on a second one that has no `lock_timeout`. It
     # would wait for itself forever, unless the server closes the first connection for being idle. This limit is longer
-    # than `lock_timeout`, so that in an ordinary wait the waiter fails, and not the holder.
+    # than `lock_timeout`, so that in an ordinary wait the waiter fails, and not the holder. Limiting the second
+    # connection instead would take a session setting in autocommit mode, which PgBouncer passes on to other clients.
     "idle_in_transaction_session_timeout": "60s",
 }
 

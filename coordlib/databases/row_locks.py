@@ -11,7 +11,13 @@ transaction holds their locks. At READ COMMITTED it therefore sees their latest 
 can change until this one ends. A read in autocommit mode or from a replica cannot keep a lock. It is recorded as an
 *unlocked read*, and a later write that may depend on it is refused.
 
-See also docs/reference/row-locks.md and ADR 62.
+The lookups are found in the SQL, so that one implementation serves both ORMs and handwritten queries without a patch.
+The locks can add deadlocks, which we accept because a deadlock is an error, whereas a lost update is silent. Stricter
+isolation is not used because it fails many requests, and REPEATABLE READ defeats the lock on a parent row. Tables must
+be named because locking every `get()` would lock the user's row in each request. An unlocked read is itself allowed,
+because middleware and hooks often only look at a row.
+
+See also docs/reference/row-locks.md.
 """
 
 from __future__ import annotations

@@ -9,6 +9,8 @@ application makes a *choice* about that for each library:
 
 This module records those choices, and the adapters ask `should_defer` about each task. It also warns if a process joins
 other processes' transactions without having made a choice.
+
+No library is deferred by default, because that would patch libraries that the application has not named.
 """
 
 from __future__ import annotations

@@ -9,7 +9,9 @@ Each `History` stores its own overflow. This module bounds their total size and 
 free. `MapHistories` calls it.
 
 Invariant: only queries read the overflow. It affects neither commands nor snapshots, so it may differ between members.
-See docs/internals/adr/0076-the-history-overflows-locally.md.
+
+Sparing these changes in the replicated history would change how the log is applied. That history decides whether a
+transaction's range has changed, so members of different versions would disagree about commits.
 """
 
 from typing import Final

@@ -25,7 +25,8 @@ RESERVED_MAPS = frozenset(
 """
 The maps that coordlib's own coordination primitives use.
 
-Each is guaranteed `reserve_size_bytes` of space, and does not count towards `maps_max`.
+Each is guaranteed `reserve_size_bytes` of space, and does not count towards `maps_max`. With one shared reserve, many
+`once_per` names could block elections, and a hard limit for each map would refuse work while the state has room.
 """
 
 

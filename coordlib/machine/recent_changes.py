@@ -9,7 +9,11 @@ tuple of the query's number and arguments. For example, the subject of a write t
 `(Maps.get_versioned.number, map name, key)`. Counters, streams and the receipts of appends have subjects too.
 
 The list is not in snapshots, so it may differ between members. Therefore **no command, and no condition of a commit,
-may read it**. See docs/internals/adr/0075-linear-reads-in-transactions.md.
+may read it**.
+
+Counters, streams and missing keys have no revision of their own, so reading one advances the transaction's snapshot.
+Keeping the old snapshot would turn such reads into conflicts, and checking only at the commit would let the application
+see values from different revisions.
 """
 
 from collections import deque

@@ -10,8 +10,7 @@ The checks also reject a large request that has a CBOR map whose keys are not st
 choose such keys so that their hashes collide, and building the dict would then take minutes.
 
 Unlike `Limits`, the limits here are not part of the state. They never apply to a command that is already in the log,
-because a leader of an earlier version may have accepted it. See
-docs/internals/adr/0069-limits-on-lists-and-server-errors.md.
+because a leader of an earlier version may have accepted it. See docs/internals/formats-machine.md.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """
 The ticket with which a client can release a lock without waiting for a disk.
 
-The leader issues it in `member.witness`, and the client uses it in `client.witnessed_releases`. See
-docs/internals/adr/0083-a-release-returns-once-every-member-has-a-copy.md.
+The leader issues it in `member.witness`, and the client uses it in `client.witnessed_releases`.
 """
 
 from __future__ import annotations

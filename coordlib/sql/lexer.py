@@ -10,7 +10,11 @@ A token is a string in a normal form, so that it can be compared directly:
 * Numbers, placeholders and punctuation are unchanged. Spaces and comments are left out.
 
 A string or comment that is not closed extends to the end of the text, so it is never scanned twice. Backslashes have
-the meaning that the server gives them by default.
+the meaning that the server gives them by default, even under `NO_BACKSLASH_ESCAPES` or with
+`standard_conforming_strings` off.
+
+sqlparse and sqlglot are not used because they are far slower on bulk statements, and disagree with the servers:
+sqlparse does not nest PostgreSQL's comments, and sqlglot ignores the code in MariaDB's `/*! ... */`.
 """
 
 from __future__ import annotations

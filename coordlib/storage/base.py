@@ -81,7 +81,7 @@ class DiskIdentity(NamedTuple):
         disks: The (node id, disk id) of each initial member when the cluster formed. A disk id is b"" if it was not
             known at the time.
         backs: Before the cluster forms, the name of the one member that this member allows to form it, or "" if it has
-            not chosen one (ADR 4).
+            not chosen one.
         recorded: The (node id, disk id) of the initial members whose disks were unknown when the cluster formed, but
             have since been recorded in the log.
         cut: The latest truncation that left the log shorter than it had been, if any.

@@ -9,6 +9,9 @@ runs finalisers on whichever thread happens to collect the garbage, and they can
 the `with` and `finally` blocks of an abandoned generator. Calls therefore check which thread they are on. One that
 gives something up, such as a release or a rollback, asks `may_wait`, and if necessary continues in the background. Any
 other call is refused by `check_may_wait`.
+
+`gc.callbacks` could recognise a collection on any thread, but Python discards an exception that a signal handler raises
+in such a callback, and Ctrl-C with it.
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@ to catch up with the removals before the next test starts:
   and written in the node's replica, which exchanges changes with the members in the background.
 * *Handlers*, which are the application's callbacks for watches and consumers. A *consumer* handles the events of
   streams, and stores its *position* to remember how far it has got. A projection is one kind of consumer.
+
+A new member for each test would end the sessions of wider fixtures. There is no command that resets the state, because
+every production cluster would carry it, and caches rely on versions never repeating.
 """
 
 from __future__ import annotations

@@ -43,6 +43,9 @@ The length 2 then says how much content follows. The single comparison with the 
 If the content is an array or a nested record, it has a `RecordLayout` of its own. `Replies(replies, client)` thus has
 two runs. The first holds only the number of replies, because schema.py writes the head of a whole message. It is
 followed by each `Reply` as above. The second holds only the length of `client`, and is followed by its bytes.
+
+Fixed widths make small messages about twice as large. Generating the codec's source would be faster for large batches,
+but much harder to read and debug.
 """
 
 from __future__ import annotations

@@ -12,6 +12,9 @@ needs no extra request.
 
 Safety never depends on a queue lock, because the commit always validates the reads. All failures here are therefore
 ignored, and a waiter takes the queue lock away from a holder that is slow or dead.
+
+Random back-off alone starves some callers of a hot key. A queue for only the losers is not enough either, because the
+previous winner always starts first, and so would never join it.
 """
 
 from __future__ import annotations

@@ -66,7 +66,7 @@ SavedWrites = tuple[WriteSet, dict[tuple[bytes, int], None], dict[Part, Part]]
 
 
 def _keys_query(name: bytes, keys: Sequence[bytes]) -> Part:
-    """Build the query for `keys` and their revisions."""
+    """Build the query for `keys` and their revisions, which reveal even a key that was changed and changed back."""
     return Maps.get_versioned.part(name, keys[0]) if len(keys) == 1 else Maps.get_many_versioned.part(name, keys)
 
 

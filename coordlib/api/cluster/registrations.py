@@ -9,6 +9,10 @@ the driver has a session, and then retries until it succeeds.
 
 A service is not even pending until the application calls `host_services`. A forked child, or a cluster object that has
 been restarted, has to make that call again.
+
+Hosting is separate from declaring a service and from `start()`, because both usually run at import time, and a module
+cannot know whether a server, a shell or a migration is importing it. A forked child does not inherit hosting, because
+it may be a pool's worker that exits at any moment.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@ shard.
 The application's cluster object holds the *first* node, that of shard 0. That node uses `Shards` to repeat each step of
 its own life cycle for the *others*. A client without a member only learns the number of shards when it first reaches
 the cluster, so the other nodes are created on demand. `coordlib.api.routing` decides which shard gets a request.
+
+The shards' sessions are independent. If they were linked, one shard without a leader would cost the locks on all.
 """
 
 from __future__ import annotations

@@ -12,6 +12,12 @@ A group has three kinds of keys in replicated maps:
 * "<position>", under `GroupSpec.parked`, is an event that was set aside because all its attempts have failed.
 
 These names are stored on disk, so they must not change.
+
+One read shows the workers and the owners at the same revision, so each round can decide from scratch. With
+`cluster.group` and a lock for each partition, they would be read at different times. The number of partitions is fixed
+because workers that disagreed about it would skip events. Every worker reads all wanted events from any member, and
+skips those of other partitions. Having the leader hand them out would put all reads on it, and cost a log entry for
+each acknowledgement.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ inspects an annotation once, and composes a converter from the converters of its
 the value does not match the type, and each enclosing converter adds its field or index to the error's `path`.
 
 Throughout, `kind` is a type annotation, such as `list[int]`. Its `origin` is `list`, and its `arguments` are `(int,)`.
+
+cattrs is not used because by default it drops fields with `init=False`, reads 1.9 as the int 1, and checks nothing when
+it writes. msgspec refuses a union of two dataclasses, or of `str` and `UUID`.
 """
 
 from __future__ import annotations

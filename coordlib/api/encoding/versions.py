@@ -11,6 +11,9 @@ dataclasses, pydantic and msgspec, at any depth.
 A write is a three-way merge of the stored value, its known part and the new value. For example, if the stored value is
 `{"qty": 1, "note": "x"}` and this version's class has no `note`, the known part is `{"qty": 1}`. Writing `{"qty": 2}`
 then stores `{"qty": 2, "note": "x"}`. If an unknown field cannot be kept with its object, the write is refused.
+
+The merge costs a read before each write. Protocol Buffers keep unknown fields on the object instead, but here
+constructors and `dataclasses.replace` would drop them. The state machine cannot merge, because it knows no classes.
 """
 
 from __future__ import annotations

@@ -6,7 +6,8 @@ An iterator's *start* is the cursor from which it reads, and is fixed by the cal
 (see `maps.watches`).
 
 If no member answers, or changes are missing from the history, an iterator raises. Background work instead logs a
-warning and continues, reloading the state if necessary.
+warning and continues, reloading the state if necessary. Neither waits in silence, because the application could not
+tell an outage from a map that does not change.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@ The waits that let a process read its own writes through a sequential map.
 
 Sequential maps read from `Node.maps`, a copy that this process updates in the background, so it can lag behind the
 reply to a write. The copy has *reached* a revision once it includes all changes up to that one.
+
+The write waits, and not the next read, so that reads stay cheap and work without a quorum.
 """
 
 from __future__ import annotations

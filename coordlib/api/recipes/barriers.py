@@ -11,6 +11,8 @@ the keys until one of these happens:
 * The party's key is deleted without the marker "passed", because the barrier was reset or the session has expired.
 
 Invariant: a round has exactly `parties` parties. If one of them passes, none of them gets a BrokenBarrierError.
+
+Each party is notified of every other, so a round's cost is quadratic, which is why the number of parties is limited.
 """
 
 from __future__ import annotations

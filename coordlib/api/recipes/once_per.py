@@ -18,7 +18,8 @@ def once_per_gen(node: Node, name: str, seconds: float) -> OpGen[bool]:
     """
     Return True for only one caller per period of `seconds`. This implements `Cluster.once_per`.
 
-    The winner inserts a key, which the cluster removes at the end of the period.
+    The winner inserts a key, which the cluster removes at the end of the period. Periods count from the last winner,
+    because two schedulers that fire at the full hour could fall on both sides of a fixed boundary, and both would run.
     """
     encode_name(name, "period")  # validates the name
     # Validate the period, up to about 30 years. This also rejects None, which `encode_ttl` would take as no expiry.

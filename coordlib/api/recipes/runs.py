@@ -7,10 +7,13 @@ by sending a task to a broker.
 
 A map stores a record of the last run of each job. A process *claims* a run by replacing that record with
 compare-and-set, so only one process succeeds. If it then fails to deliver the run, it *gives the run back* by restoring
-the old record. See docs/internals/adr/0029-claiming-runs.md.
+the old record.
 
 Invariant: no run is claimed before it is due by the cluster's date, which is the wall-clock time that the cluster
 reports. The local wall clock is irrelevant.
+
+A claim outlives its session, because there is no way to tell whether a dead process had delivered the run, and a job
+may not be idempotent.
 """
 
 from __future__ import annotations

@@ -17,6 +17,9 @@ A snapshot is stored on disk as a dict, whose format must not change:
 * "orders" has one list for each dict in the state, in the order of `_walk`. If the keys b, c, a are decoded in the
   order a, b, c, the list is [1, 2, 0]. The list is empty for a dict that is decoded in the right order, and "orders"
   itself is empty if all of them are.
+
+The hash omits the code of methods, because every refactoring would then void the snapshots, and with them any aggregate
+whose early events have been dropped. Pickle is not used because any client that can append could then run code.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ Distributed transactions in a view that runs under Django's setting `ATOMIC_REQU
 Such a view is already inside a database transaction when it begins a distributed one, whose branch needs the same
 connection. If the request's transaction has only read, we commit it early, and the branch *takes over* the connection.
 Otherwise the ORM cannot join.
+
+The branch does not adopt the request's earlier writes, which would be lost silently if the view caught an abort.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ distributed transactions without any change to the application's queries.
 That works because the module `lookup` replaces Django's `connections[alias]`, which we call *the lookup*. The first
 lookup in a transaction calls `Django.begin`, which starts a branch on the current thread's connection. The branch is
 then the connection's `owner`, and the connection behaves as in an `atomic()` block.
+
+A database backend of our own would need a change of `ENGINE`, and exclude others such as PostGIS. Enlisting every alias
+in the middleware would connect to databases that the view does not use, and do nothing for tasks and commands.
 """
 
 from __future__ import annotations

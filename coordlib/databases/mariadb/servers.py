@@ -2,6 +2,8 @@
 The requirements and the SQL in which MariaDB and MySQL differ. Each has a subclass of `ServerKind`.
 
 A branch runs as an XA transaction on the server.
+
+The server's version decides the kind, because neither a `mysql://` URL nor Django's backend says which server it is.
 """
 
 from __future__ import annotations

@@ -15,6 +15,14 @@ This module has the public classes. Their base class is in `engine_resource`, an
 
 An `AsyncSession` is a blocking session that SQLAlchemy runs in a greenlet. Its branch is the blocking branch, run in
 the same way on the connections of `bridges`.
+
+These simpler designs do not work:
+
+* Preparing at the session's commit leaves the rows invisible and locked, so even `refresh()` after `commit()` fails.
+* `twophase=True` ties the connection to the session until the outcome, and Flask-SQLAlchemy's sessions lack it.
+* With `join_transaction_mode="create_savepoint"`, closing a session that has only read can undo another one's commit.
+* If `commit()` only flushed, a later `rollback()` would undo committed work.
+* Committing the application's session for it would mean guessing whether `close()` is a teardown or discards the work.
 """
 
 from __future__ import annotations

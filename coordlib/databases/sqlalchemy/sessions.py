@@ -3,6 +3,8 @@ The patches and listeners that report each use of a SQLAlchemy session to its `S
 
 `pool` and `sharing` protect a session's connection, but they cannot see its unflushed changes, its loaded objects or
 its listeners. To protect those, coordlib tracks which transaction owns each session. `ownership` has the rules.
+
+`after_commit` listeners are not postponed until the decision, because by then their session is closed or reused.
 """
 
 from __future__ import annotations

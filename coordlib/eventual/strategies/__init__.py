@@ -15,6 +15,10 @@ value, which keeps an older state from bringing the key back.
 * `causal` has "keep-all", which keeps all concurrently written values until the key is written again; "set", in which
   an add wins over a concurrent remove; and "max" and "min", which keep the greatest or the smallest value.
 * `counter` keeps a sum.
+
+A key's whole state is sent when it changes, which suits small values but not long texts. Sending operations instead
+would need exactly-once delivery in causal order. pycrdt is not used because its maps pick the winner by client id
+instead of time, have none of the other strategies, and never forget a deleted key or a former writer.
 """
 
 from __future__ import annotations

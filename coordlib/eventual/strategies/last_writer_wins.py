@@ -5,6 +5,10 @@ A key's state is b"" if the key was never written. Otherwise it holds either a v
 identifies the write, by a time and a random number for the writing process. Its `live_until_ms` is the time until which
 this value, or one that it replaced, may still exist on some replica. The tombstone is needed until then. `Strategy`
 documents the methods.
+
+After `live_until_ms`, a replica that is short of memory may forget the tombstone independently
+(`Replica.forget_expired`). Advancing the horizon instead would make replicas that were away for a few minutes resync
+and lose their writes.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ The leader's notices that a lock was granted or broken, and the requests that wa
 The leader sends a notice without being asked, so a waiter normally gets its lock without a further request. A notice
 identifies an acquisition by the session and the sequence of the command that requested the lock. A lock is *broken*
 when it is taken from its holder by force. `SessionClient` passes both the notices and the waiting requests here.
+
+Without notices, each session would need a standing request, which would cost every idle process a read every few
+seconds.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ works is never given up, because it may be that of a proxy.
 
 To *dial* an endpoint is to keep trying to connect to it. A member's *candidates* are the endpoints that this node's
 settings and the log have for it. A peer is *up* while this node's own connection to it is established.
+
+There is no command like etcd's `member update`, because it would need a quorum, which the move may have broken, and
+could disagree with the address on which the member listens.
 """
 
 from __future__ import annotations

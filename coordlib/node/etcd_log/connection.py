@@ -3,6 +3,9 @@ The gRPC connection to one etcd server: TLS, logging in, executing a request, an
 
 `EtcdClient` has one connection for each server, and runs their coroutines on its own thread. In error messages, `log`
 is the setting that holds the address of etcd.
+
+The library is grpclib, which is pure Python, because applications fork, and grpcio (on which aetcd is built) can crash
+a forked child. etcd's JSON gateway is slower, and its client etcd3gw needs a thread for each open request.
 """
 
 from __future__ import annotations

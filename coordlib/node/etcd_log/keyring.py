@@ -12,6 +12,9 @@ with that secret. Changing the secret therefore rewrites just this one value, an
 secret can read the same log.
 
 The storage format is described in docs/internals/formats-disk.md.
+
+Because old data keys stay valid, an attacker with a former secret, an old copy of `cluster` and write access to etcd
+can still forge values. The names of members, and the sizes and times of writes, are not hidden.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@ in use plays no part, so that the same write is not refused at one moment and ac
 
 The limits are not part of the replicated state. As with disk space, the leader therefore decides alone before a command
 enters the log, and a command is never refused when it is applied. This module performs no I/O.
+
+A warning alone is too slow for a runaway writer, and a quota that operators lower protects only those who know of it.
 """
 
 from __future__ import annotations

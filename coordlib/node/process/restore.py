@@ -6,8 +6,7 @@ The commands `coordlib restore` and `coordlib repair` call them after a cluster 
 The *original* cluster kept running after the state was saved, and there is no way to know how far it got. The numbers
 that it issued may still be in use somewhere: fencing tokens, ids, revisions of maps, positions of events, and sessions.
 `skip_ahead` therefore makes the new cluster continue from numbers that are derived from the wall clock, and that grow
-faster than any cluster can consume them. This works even if the same backup is restored twice. See
-docs/internals/adr/0010-restore.md.
+faster than any cluster can consume them. This works even if the same backup is restored twice.
 
 A backup is a sequence of CBOR arrays called *pieces*, each of which starts with its kind (see `Piece`). Each shard has
 its own Raft group, state machine and directory. A directory's identity file names its member and its cluster, and lists
@@ -15,6 +14,10 @@ the founders.
 
 Invariant: the new cluster never issues a token, id, revision or position that the original could have issued, and never
 presumes the outcome of a transaction that the original could have decided.
+
+Safety rests on the wall clock here because an epoch that is counted up from the backup's would repeat in a second
+restore, and one that the operator types is easily wrong. Versions of streams do not skip, because applications compute
+with them. The result has one member so that no two hosts have to compute the same state.
 """
 
 from __future__ import annotations
