@@ -66,7 +66,7 @@ plugins:
             show_source: false
             line_length: 80
 
-# docs/hooks.py fills the empty sections.
+# docs/hooks.py fills the empty section.
 nav:
   - Start:
       - Overview: index.md
@@ -136,6 +136,7 @@ nav:
       - Python API: []
   - Internals:
       - internals/architecture.md
+      - internals/design.md
       - internals/terms.md
       - internals/divergence.md
       - internals/transaction-protocol.md
@@ -145,4 +146,3 @@ nav:
       - internals/testing.md
       - internals/simulation.md
       - internals/platforms.md
-      - Decisions: []
