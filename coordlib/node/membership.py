@@ -126,7 +126,7 @@ class Membership:
         Return True if a node with this name and disk is a member.
 
         At version 0 the name is sufficient, because the disks of some founders may still be unknown.
-        `Peers.decide_trust` checks the disk in that case.
+        `DiskPeers.decide_trust` checks the disk in that case.
         """
         if not self.version:
             return name in self.records

@@ -15,8 +15,8 @@ Before the leader answers a query, it must *confirm* that it is still the leader
 state. It does so by hearing from a quorum, or by relying on its lease. A *read* is any object by which the group
 identifies such a request for confirmation.
 
-To add another log, create it in `MemberKernel._enter_cluster`. The kernel needs a `MemberLog`, of which `Formation` is
-the shortest example, and a matching `Consensus`.
+To add another log, write a subclass of `MemberKernel` that creates it. The kernel needs a `MemberLog`, of which
+`Formation` is the shortest example, and a matching `Consensus`.
 """
 
 from __future__ import annotations

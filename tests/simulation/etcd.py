@@ -227,7 +227,7 @@ class SimulatedEtcd:
 class EtcdProcess(MemberProcess):
     """A member whose log is in etcd. It does not use its disk."""
 
-    kernel: EtcdKernel
+    kernel: EtcdKernel  # type: ignore[assignment]
 
     def __init__(self, world: Network, name: str, etcd: SimulatedEtcd) -> None:
         self._init_process(world, name)
@@ -250,6 +250,8 @@ class EtcdProcess(MemberProcess):
             random_bytes=self.chance.randbytes,
             watch_process=self._watch_process,
             wall_offset_ms=self._wall_offset_ms,
+            wire_status=dict,  # a simulated member reports only its kernel's status and problems
+            why_no_quorum=list,
             clock=self.clock,
             now=self.clock(),
             limits=world.limits,

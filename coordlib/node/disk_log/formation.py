@@ -47,7 +47,7 @@ from coordlib.errors import NotLeader, StartError
 from coordlib.machine.members import REPLACED
 from coordlib.machine.snapshots import SnapshotSink
 from coordlib.node.actions import Actions
-from coordlib.node.peers import Peers
+from coordlib.node.disk_log.peers import DiskPeers
 from coordlib.node.timers import NEVER
 from coordlib.raft.messages import Entry
 from coordlib.wire.messages import Announce, Form
@@ -70,7 +70,7 @@ class Formation:
     """
 
     def __init__(
-        self, peers: Peers, out: Actions, random_bytes: Callable[[int], bytes], *, wants_bootstrap: bool
+        self, peers: DiskPeers, out: Actions, random_bytes: Callable[[int], bytes], *, wants_bootstrap: bool
     ) -> None:
         # These attributes belong to the log interface (see `OrderedLog`), and stay empty.
         self.has_news = False

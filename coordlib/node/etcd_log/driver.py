@@ -29,7 +29,6 @@ from coordlib.node.etcd_log.kernel import EtcdKernel
 from coordlib.node.etcd_log.releases import release_warning
 from coordlib.node.etcd_log.requests import EtcdReply
 from coordlib.node.member.driver import ServerDriver
-from coordlib.node.member.kernel import MemberKernel
 from coordlib.wire.transport import FrameTransport
 
 __all__ = ["EtcdDriver", "own_host"]
@@ -38,7 +37,7 @@ __all__ = ["EtcdDriver", "own_host"]
 _ANY_HOST: Final = re.compile(r"(?<=^tcp://)(0\.0\.0\.0|\[::\]|\*)(?=:)")
 
 
-class EtcdDriver(ServerDriver):
+class EtcdDriver(ServerDriver[EtcdKernel]):
     """
     Runs a member whose log is in etcd, choosing a name and an endpoint for it if the settings omit them.
 
@@ -72,11 +71,13 @@ class EtcdDriver(ServerDriver):
             random_bytes=os.urandom,
             watch_process=self._watch_process,
             wall_offset_ms=self._wall_offset_ms,
+            wire_status=self._wire_status,
+            why_no_quorum=self._why_no_quorum,
             clock=self.clock,
             now=self.clock(),
             memory_limit=self._memory_limit,
         )
-        self._serve(kernel, kernel.run_id)
+        self._serve(kernel)
         text = f"node started at {endpoint}, with the log {self._address}"
         self._log([LogEvent(logging.INFO, "node.started", text, {})])
 
@@ -126,11 +127,11 @@ class EtcdDriver(ServerDriver):
         self._replies.append((number, reply))
         self._wake()
 
-    def _carry_out(self, kernel: MemberKernel, now: int) -> None:
+    def _carry_out(self, kernel: EtcdKernel, now: int) -> None:
         """Pass etcd's replies to the kernel, and then perform all the I/O that the kernel asks for."""
         links = self._links
         client = self._client
-        assert links is not None and client is not None and isinstance(kernel, EtcdKernel)
+        assert links is not None and client is not None
         while self._replies:
             kernel.log.replied(*self._replies.popleft())
         while (out := kernel.collect(now)) is not None:
@@ -149,7 +150,7 @@ class EtcdDriver(ServerDriver):
 
     def _why_no_quorum(self) -> list[str]:
         """Return the reasons why this member has no leader, for an error message."""
-        assert isinstance(self._kernel, EtcdKernel) and self._links is not None
+        assert self._kernel is not None and self._links is not None
         return [f"no leader for the log {self._address}", *self._kernel.log.problems(), *self._links.problems.values()]
 
     def _resources(self) -> list[Any]:

@@ -9,8 +9,8 @@ Members discover each other at different times, and drop messages from members t
 member therefore sends an *announcement* (`Announce`) to its peers until they answer. A peer is *trusted* once its own
 announcement has arrived, which shows that the discovery is mutual.
 
-`Peers` identifies a member by the id of its disk. A member here has no disk, and uses its *run id* instead, which is
-chosen at random on each start.
+The member list identifies a member by the id of its disk. A member here has no disk, and uses its *run id* instead,
+which is chosen at random on each start.
 """
 
 from __future__ import annotations
@@ -42,9 +42,11 @@ class EtcdPeers:
         members: The registered members, as of the last poll of etcd.
     """
 
-    def __init__(self, peers: Peers, keyring: Keyring, out: Actions, on_met: Callable[[str], None]) -> None:
+    def __init__(
+        self, peers: Peers, run_id: bytes, keyring: Keyring, out: Actions, on_met: Callable[[str], None]
+    ) -> None:
         membership = peers.membership
-        self.run_id = peers.disk.identity.disk_id
+        self.run_id = run_id
         self.members: dict[str, MemberEntry] = {}
         self._peers = peers
         self._keyring = keyring
@@ -56,7 +58,7 @@ class EtcdPeers:
 
     def take(self, found: Mapping[bytes, bytes]) -> None:
         """Update the list of members from `found`, the keys and values returned by a poll of etcd."""
-        self._peers.is_formed = True  # the cluster exists in etcd, so this member may announce its id
+        self._peers.is_formed = True  # the cluster exists in etcd
         registrations = {key: value for key, value in found.items() if key.startswith(MEMBERS)}
         if registrations == self._values:
             return
@@ -116,6 +118,19 @@ class EtcdPeers:
         return True
 
     def _announce(self, name: str, *, wants_answer: bool) -> None:
-        """Send the member `name` an announcement, which lists no disks."""
+        """Send the member `name` an announcement. The receiver reads only `wants_answer`."""
         self._out.send(name, self._peers.profile)  # this member's features, and its fitness to lead
-        self._out.send(name, self._peers.announcement(name)._replace(known_disks=(), wants_answer=wants_answer))
+        announcement = Announce(
+            cluster_uuid=b"etcd",
+            disk_id=self.run_id,
+            members_digest=self._peers.membership.digest,
+            wants_bootstrap=False,
+            last_index=0,
+            last_term=0,
+            known_disks=(),
+            remembered_term=0,
+            remembered_index=0,
+            wants_answer=wants_answer,
+            backs="",
+        )
+        self._out.send(name, announcement)

@@ -3,7 +3,7 @@ How a member lets the release of a lock return before it is committed. This modu
 
 The leader issues a `ReleaseTicket` with a grant. The client later sends that ticket to every member, as a *copy* of its
 release, and continues once all of them have confirmed it (CURP, Park and Ousterhout, NSDI 2019). The lock still passes
-on only through the log. See docs/internals/adr/0083-a-release-returns-once-every-member-has-a-copy.md.
+on only through the log.
 
 Invariant: a member keeps a copy that it has confirmed until it has applied the release or the end of the session. As a
 new leader, it serves no request until it has applied the release of every copy whose grant is still held.
@@ -12,7 +12,7 @@ new leader, it serves no request until it has applied the release of every copy 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from coordlib.errors import CoordError, SessionExpired
 from coordlib.machine import commands
@@ -25,26 +25,39 @@ from coordlib.node.ordered_log import OrderedLog
 from coordlib.node.release_tickets import ReleaseTicket
 from coordlib.wire.messages import WireRequest
 
-__all__ = ["Witness"]
+__all__ = ["EarlyReleases", "Witness"]
 
 COPIES_MAX: Final = 4096
 """The maximum number of copies that a member keeps. While it is full, releases wait for their commit."""
+
+
+class EarlyReleases(NamedTuple):
+    """
+    What a leader needs from its log in order to accept releases ahead of their commit.
+
+    Attributes:
+        list_members: Returns the names of all members if the leader may issue tickets now, and otherwise nothing.
+        postpone_write: Allows the log to put off writing the entry with this index, given the current time.
+    """
+
+    list_members: Callable[[], tuple[str, ...]]
+    postpone_write: Callable[[int, int], None]
 
 
 class Witness:
     """
     A member's copies of releases and, on the leader, the releases that it has accepted ahead of their commit.
 
+    Args:
+        early_releases: None if every release must wait for its commit, in which case no tickets are issued.
+
     Attributes:
         copies: The acquisition and the token of each grant, by the session and the sequence of its release.
-        list_members: Returns the names of all members if the leader may issue tickets now, and otherwise nothing.
-        postpone_write: Allows the log to put off writing the entry with this index, given the current time.
     """
 
-    def __init__(self, log: OrderedLog, machine: Machine) -> None:
+    def __init__(self, log: OrderedLog, machine: Machine, early_releases: EarlyReleases | None) -> None:
         self.copies: dict[tuple[int, int], tuple[int, int]] = {}
-        self.list_members: Callable[[], tuple[str, ...]] = tuple
-        self.postpone_write: Callable[[int, int], None] = lambda index, now: None
+        self._early_releases = early_releases
         self._log = log
         self._machine = machine
         self.reset()
@@ -106,9 +119,9 @@ class Witness:
         """Return the ticket for a command's grant, or None if there is no grant or its release must wait."""
         locks = self._machine.kind(Locks)
         grant = locks.find_grant(session, acquisition)
-        if grant is None or not locks.is_simple_to_release(grant):
+        if grant is None or self._early_releases is None or not locks.is_simple_to_release(grant):
             return None
-        members = self.list_members()
+        members = self._early_releases.list_members()
         if not members:
             return None
         return ReleaseTicket(acquisition, grant.token, self._log.term, self._members_version, members)
@@ -121,9 +134,9 @@ class Witness:
         if not self._store(copy, ticket):  # another leader may remove the entry from this log
             return False
         grant = self._machine.kind(Locks).find_grant(copy.session, ticket.acquisition)
-        assert grant is not None  # it has a ticket
+        assert grant is not None and self._early_releases is not None  # it has a ticket
         self.accepted[index] = grant.names
-        self.postpone_write(index, now)
+        self._early_releases.postpone_write(index, now)
         return True
 
     def index_to_await(self, query: bytes) -> int:

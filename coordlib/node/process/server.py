@@ -56,7 +56,7 @@ READ_DIRECTORY_MS: Final = 1000
 LOG_TEXT_MAX: Final = 16_000  # characters
 LOG_FIELD_MAX: Final = 1000  # characters, so that all fields of a record fit into its message
 
-DriverMaker = Callable[[MemberSettings, PosixLock], ServerDriver]
+DriverMaker = Callable[[MemberSettings, PosixLock], ServerDriver[Any]]
 """A function that creates a member's driver, which does its I/O, from the settings and the held directory lock."""
 
 
@@ -72,7 +72,7 @@ def driver_maker(settings: MemberSettings) -> DriverMaker:
     with fork.importing_extra("etcd"):
         from coordlib.node.etcd_log.driver import EtcdDriver
 
-    def make(settings: MemberSettings, lock: PosixLock) -> ServerDriver:
+    def make(settings: MemberSettings, lock: PosixLock) -> ServerDriver[Any]:
         # The pid in the lock file is only for error messages, and this member can run without a working disk.
         with contextlib.suppress(OSError):
             lock.record_holder()
@@ -81,7 +81,7 @@ def driver_maker(settings: MemberSettings) -> DriverMaker:
     return make
 
 
-def _driver_with_disk(settings: MemberSettings, lock: PosixLock) -> ServerDriver:
+def _driver_with_disk(settings: MemberSettings, lock: PosixLock) -> ServerDriver[Any]:
     assert settings.data_dir is not None
     storage = SegmentStorage(
         PosixFileSystem(lock),
@@ -231,7 +231,7 @@ def _is_permanent(error: CoordError, *, has_opened: bool) -> bool:
 class _LogForwarder(logging.Handler):
     """A logging handler that forwards the member process's log records to an application."""
 
-    def __init__(self, driver: ServerDriver) -> None:
+    def __init__(self, driver: ServerDriver[Any]) -> None:
         super().__init__()
         self._driver = driver
         self._standard_fields = vars(logging.makeLogRecord({})).keys() | {"message"}
@@ -288,7 +288,7 @@ def main() -> None:
     os._exit(exit_status)  # exiting releases the lock, even if a thread is stuck in a write
 
 
-def _report_exit(driver: ServerDriver, error: CoordError | None, is_recorded: bool) -> None:
+def _report_exit(driver: ServerDriver[Any], error: CoordError | None, is_recorded: bool) -> None:
     """Write the warnings that no application has received to standard error, followed by the outcome of the run."""
     for line in driver.unsent_log_lines():
         if line.level >= logging.WARNING:

@@ -20,8 +20,8 @@ from coordlib.machine.consequences import Applied
 from coordlib.node.actions import SaveStates
 from coordlib.node.gossip.saving import SavedMaps
 from coordlib.node.member.disk import DiskAgent
+from coordlib.node.member.disk_kernel import DiskKernel
 from coordlib.node.member.driver import MemberDriver
-from coordlib.node.member.kernel import MemberKernel
 from coordlib.node.timers import Timer
 from coordlib.raft.messages import Entry, SnapshotMeta
 from coordlib.raft.rawnode import RawNode
@@ -76,7 +76,7 @@ class MemberProcess(SimulatedProcess, MemberDriver):
         self._storage = storage
         recovered = storage.open()
         self._disk = DiskAgent(storage, world.group)
-        self._kernel = MemberKernel(
+        self._kernel = DiskKernel(
             node_id=name,
             members=world.members,
             timing=self.timing,
@@ -92,6 +92,8 @@ class MemberProcess(SimulatedProcess, MemberDriver):
             random_ticks=self._draw_election_timeout,
             watch_process=self._watch_process,
             wall_offset_ms=self._wall_offset_ms,
+            wire_status=dict,  # a simulated member reports only its kernel's status and problems
+            why_no_quorum=list,
             clock=self.clock,
             now=self.clock(),
             reads_by_lease=self.reads_by_lease,
@@ -100,7 +102,7 @@ class MemberProcess(SimulatedProcess, MemberDriver):
             on_applied=self._applied,
             core_type=RawNode if self.observer is None else self.observer.make_core,
         )
-        self.kernel: MemberKernel = self._kernel  # the driver uses `_kernel`; this name is public and typed
+        self.kernel: DiskKernel = self._kernel  # the driver uses `_kernel`; this name is public and typed
         self.transport.bind(world.members[name])
         self._links = self._make_links(self.kernel, CLUSTER, recovered.identity.disk_id)
         self._redirect(self.kernel, self._links)  # open the connections to the other members

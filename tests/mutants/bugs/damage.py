@@ -89,12 +89,12 @@ MUTANTS = (
         scenario("formation-a-wiped-disk-is-refused"),
         [
             Edit(
-                "coordlib.node.peers:Peers.decide_trust",
+                "coordlib.node.disk_log.peers:DiskPeers.decide_trust",
                 "        elif recorded_disk != announce.disk_id:\n",
                 "        elif recorded_disk != announce.disk_id and not _mutant_hit():\n",
             ),
             Edit(
-                "coordlib.node.peers:Peers.check_own_disk",
+                "coordlib.node.disk_log.peers:DiskPeers.check_own_disk",
                 "        if known and known != disk_id:\n",
                 "        if known and known != disk_id and not _mutant_hit():\n",
             ),

@@ -81,7 +81,11 @@ MUTANTS = (
         "ticket-during-a-change-of-membership",
         "a member that is joining gets no copy, although it may be the next leader",
         scenario("releases-the-members-are-changing"),
-        [Edit("coordlib.node.member.kernel:MemberKernel._list_witnesses", "if is_changing", "if _mutant_hit(False)")],
+        [
+            Edit(
+                "coordlib.node.member.disk_kernel:DiskKernel._list_witnesses", "if is_changing", "if _mutant_hit(False)"
+            )
+        ],
     ),
     Mutant(
         "release-is-not-resent-after-it-has-returned",

@@ -11,6 +11,8 @@ from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
 from coordlib.node.actions import Asker
 from coordlib.node.member.group import ConsensusGroup
+from coordlib.node.member.requests import RequestCallbacks
+from coordlib.node.member.witness import EarlyReleases
 from coordlib.node.membership import Membership
 from coordlib.node.network.scheduler import WorkScheduler
 from coordlib.node.timers import TimerScheduler
@@ -44,8 +46,15 @@ class Leader:
         self.worked_ms = 0
         self.scheduler = WorkScheduler("n1", tuning, lambda: self.worked_ms)
         membership = Membership("n1", {"n1": ""})
+        self.witnesses: tuple[str, ...] = ()  # the members that a ticket names; without any, no tickets are issued
+        self.callbacks = RequestCallbacks(
+            check_known=lambda command: None,
+            admit_growth=lambda growth_bytes: None,
+            answer_operator=lambda request, now: b"",
+            early_releases=EarlyReleases(lambda: self.witnesses, lambda index, now: None),
+        )
         self.group = ConsensusGroup(
-            self.log, self.machine, MemoryEvents(), membership, TIMING, tuning, self.scheduler, self.now
+            self.log, self.machine, MemoryEvents(), membership, TIMING, tuning, self.scheduler, self.callbacks, self.now
         )
         self.service = self.group.service
         self.timers = TimerScheduler()

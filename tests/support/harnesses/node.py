@@ -10,7 +10,7 @@ from coordlib.api.base import ask_gen
 from coordlib.api.maps.base import _MapBase
 from coordlib.config.model import Timing, Tuning
 from coordlib.machine.limits import Limits
-from coordlib.node.member.kernel import MemberKernel
+from coordlib.node.member.disk_kernel import DiskKernel
 from coordlib.operations.request import OpGen
 from coordlib.storage.base import FORMAT_VERSION, DiskIdentity
 from coordlib.storage.memory import MemoryEvents
@@ -24,9 +24,9 @@ TIMEOUT_MS = 15_000
 NOW = 1000
 
 
-def make_kernel(count: int, **arguments: Any) -> MemberKernel:
+def make_kernel(count: int, **arguments: Any) -> DiskKernel:
     """
-    Return a `MemberKernel` for the member "n1" of a cluster with `count` members.
+    Return a `DiskKernel` for the member "n1" of a cluster with `count` members.
 
     By default, its disk is empty and its clock is fixed at `NOW`.
     """
@@ -45,10 +45,12 @@ def make_kernel(count: int, **arguments: Any) -> MemberKernel:
         "random_ticks": lambda low, high: low,
         "watch_process": lambda process: False,
         "wall_offset_ms": lambda: 0,
+        "wire_status": dict,
+        "why_no_quorum": list,
         "clock": lambda: NOW,
         "now": NOW,
     }
-    return MemberKernel(**defaults | arguments)
+    return DiskKernel(**defaults | arguments)
 
 
 @contextmanager

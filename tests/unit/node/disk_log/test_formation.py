@@ -18,9 +18,9 @@ from coordlib.machine import commands
 from coordlib.machine.consequences import Applied
 from coordlib.machine.sessions import Sessions
 from coordlib.node.actions import Actions
-from coordlib.node.disk_identity import OwnDisk
+from coordlib.node.disk_log.disk_identity import OwnDisk
+from coordlib.node.disk_log.peers import DiskPeers
 from coordlib.node.membership import Membership
-from coordlib.node.peers import Peers
 from coordlib.raft.messages import Entry, EntryKind
 from coordlib.storage.base import DiskIdentity
 from coordlib.testing.simulation.member_process import MemberProcess
@@ -303,7 +303,7 @@ def test_only_a_restarted_member_is_suspected_of_losing_acknowledged_entries(is_
     """A running member cannot lose entries. If it reports a shorter log, that report is just out of date."""
     out = Actions(0)
     identity = DiskIdentity(1, "n1", b"1" * 16, "shop", b"c" * 16, ())
-    peers = Peers(Membership("n1", dict.fromkeys(("n1", "n2"), "")), OwnDisk(identity, out), out)
+    peers = DiskPeers(Membership("n1", dict.fromkeys(("n1", "n2"), "")), OwnDisk(identity, out), out)
     other = peers.known["n2"]
     other.acknowledged, other.acknowledged_by = (2, 86), 7
     other.incarnation = 7 if is_same_run else 8
@@ -315,7 +315,7 @@ def test_no_member_is_invited_before_the_cluster_id_is_on_disk() -> None:
     kernel = make_kernel(3, now=0, wants_bootstrap=True)
     theirs = Actions(0)
     backer = DiskIdentity(1, "n2", b"2" * 16, "shop", b"", (), "n1")
-    other = Peers(Membership("n2", kernel.membership.configured), OwnDisk(backer, theirs), theirs)
+    other = DiskPeers(Membership("n2", kernel.membership.configured), OwnDisk(backer, theirs), theirs)
     kernel.peer_up("n2", 1, 0)
     kernel.peer_incarnation("n2", 1)
     kernel.tick(0)

@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 from coordlib.node.actions import Actions
-from coordlib.node.disk_identity import OwnDisk
+from coordlib.node.disk_log.disk_identity import OwnDisk
 from coordlib.node.disk_log.formation import Formation
+from coordlib.node.disk_log.peers import DiskPeers
 from coordlib.node.membership import Membership
-from coordlib.node.peers import Peers
 from coordlib.storage.base import FORMAT_VERSION, DiskIdentity
 from coordlib.wire.messages import Announce, Form
 
@@ -31,7 +31,7 @@ class Founder:
     def __init__(self, names: Iterable[str], identity: DiskIdentity, rng: random.Random, *, bootstrap: bool) -> None:
         self.out = Actions(0)
         self.disk = OwnDisk(identity, self.out)
-        self.peers = Peers(Membership(identity.node_id, dict.fromkeys(names, "")), self.disk, self.out)
+        self.peers = DiskPeers(Membership(identity.node_id, dict.fromkeys(names, "")), self.disk, self.out)
         self.known = self.peers.known
         self.formation = Formation(self.peers, self.out, rng.randbytes, wants_bootstrap=bootstrap)
         self.announcement = self.peers.announcement

@@ -16,7 +16,7 @@ from coordlib.machine.maps import Maps
 from coordlib.machine.streams import ANY, Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.node.member import memory
-from coordlib.node.member.kernel import MemberKernel
+from coordlib.node.member.disk_kernel import DiskKernel
 from coordlib.operations.request import Request
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import RequestKind
@@ -42,10 +42,10 @@ def limits(monkeypatch: pytest.MonkeyPatch) -> dict[str, int]:
     """Return the memory limit of each member, which a test may change."""
     limits: dict[str, int] = defaultdict(lambda: 1000 * MIB)
 
-    def make_kernel(*, node_id: str, **arguments: Any) -> MemberKernel:
-        return MemberKernel(node_id=node_id, memory_limit=partial(limits.__getitem__, node_id), **arguments)
+    def make_kernel(*, node_id: str, **arguments: Any) -> DiskKernel:
+        return DiskKernel(node_id=node_id, memory_limit=partial(limits.__getitem__, node_id), **arguments)
 
-    monkeypatch.setattr("coordlib.testing.simulation.member_process.MemberKernel", make_kernel)
+    monkeypatch.setattr("coordlib.testing.simulation.member_process.DiskKernel", make_kernel)
     monkeypatch.setattr(memory, "ROOM_BYTES_MIN", ROOM_BYTES)
     return limits
 

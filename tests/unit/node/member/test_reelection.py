@@ -129,6 +129,7 @@ def test_a_reelected_leader_answers_and_logs_the_same_as_a_new_leader() -> None:
         TIMING,
         TUNING,
         leader.scheduler,
+        leader.callbacks,
         leader.now,
     )
     leader.service = leader.group.service

@@ -30,7 +30,7 @@ class Member(Leader):
     def __init__(self, acquire: bytes = Locks.acquire.encode(LOCK), limits: Limits | None = None) -> None:
         super().__init__(limits=limits)
         self.apply()
-        self.service.witness.list_members = lambda: MEMBERS
+        self.witnesses = MEMBERS
         self.holder = self.open()
         self.other = self.open()
         asked = self.command(self.holder, 1, acquire)
@@ -154,7 +154,7 @@ def test_the_leader_declines_a_release_that_follows_the_expiry_of_its_session() 
 def test_the_leader_declines_a_copy_without_its_command_or_with_other_members() -> None:
     member = Member()
     assert not member.confirms()
-    member.service.witness.list_members = lambda: (*MEMBERS, "n4")
+    member.witnesses = (*MEMBERS, "n4")
     assert not member.accepts_release()
 
 

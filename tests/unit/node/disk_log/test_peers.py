@@ -13,10 +13,10 @@ import pytest
 from coordlib.errors import MemberRemoved, StartError
 from coordlib.machine.members import MemberRecord
 from coordlib.node.actions import Actions, Redirect
-from coordlib.node.disk_identity import OwnDisk
+from coordlib.node.disk_log.disk_identity import OwnDisk
 from coordlib.node.disk_log.endpoint_search import SEARCH_SECONDS, EndpointSearch
+from coordlib.node.disk_log.peers import DiskPeers
 from coordlib.node.membership import Membership
-from coordlib.node.peers import Peers
 from coordlib.storage.base import DiskIdentity
 from coordlib.wire.messages import Announce, Form, MemberList, Refusal
 
@@ -26,10 +26,10 @@ A, B, C = (MemberRecord(name, "", disk) for name, disk in FOUNDERS)
 LIST = MemberList(OURS, FOUNDERS, 5, (A, B, C), (("a", "at a"), ("b", "at b"), ("c", "at c")))
 
 
-def member(*records: MemberRecord, identity: DiskIdentity | None = None, names: str = "abc") -> Peers:
-    """Return the `Peers` object with which member "a" tracks the others. `records` overrides the initial membership."""
+def member(*records: MemberRecord, identity: DiskIdentity | None = None, names: str = "abc") -> DiskPeers:
+    """Return the `DiskPeers` with which member "a" tracks the others. `records` overrides the initial membership."""
     out, identity = Actions(0), identity or DiskIdentity(1, "a", b"A", "shop", OURS, FOUNDERS)
-    peers = Peers(Membership("a", {name: f"at {name}" for name in names}), OwnDisk(identity, out), out)
+    peers = DiskPeers(Membership("a", {name: f"at {name}" for name in names}), OwnDisk(identity, out), out)
     if identity.cluster_uuid:
         peers.enter_cluster()
     if records:
