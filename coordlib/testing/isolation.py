@@ -23,7 +23,7 @@ import pytest
 from coordlib.api.base import ask_gen
 from coordlib.api.cluster.cluster import Cluster
 from coordlib.api.encoding.codec import decode_key
-from coordlib.api.locks.acquisition import Hold, context_holds
+from coordlib.api.locks.holds import Hold, context_holds
 from coordlib.api.maps.backends import ReplicatedMap
 from coordlib.config.table import variable_of
 from coordlib.errors import CommitTimeout

@@ -27,7 +27,7 @@ from coordlib.api.consumers.view_checks import check_has_first_events, check_not
 from coordlib.api.consumers.views import ProjectionSpec, View
 from coordlib.api.consumers.worker import Warn
 from coordlib.api.feeds.positions import latest, reaches
-from coordlib.api.locks.acquisition import Acquisition
+from coordlib.api.locks.acquisition import Acquisition, FindHolds
 from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.spec import LockSpec, lock_spec
@@ -154,9 +154,11 @@ class ProjectionWorker:
         if self._acquisition is not None:
             self._acquisition.cancel()
 
-    def _new_acquisition(self, spec: LockSpec, timeout: float | None, owner: Owner) -> Acquisition:
+    def _new_acquisition(
+        self, spec: LockSpec, timeout: float | None, owner: Owner, context_holds: FindHolds, **options: bool
+    ) -> Acquisition:
         """Return an acquisition that `stop` cancels. `Lock.cancel` would miss a wait that is just about to begin."""
-        self._acquisition = Acquisition(spec, timeout, owner)
+        self._acquisition = Acquisition(spec, timeout, owner, context_holds, **options)
         if self.is_stopped:
             self._acquisition.cancel()
         return self._acquisition

@@ -20,7 +20,7 @@ from typing import Any, Generic, Self, TypeVar
 
 from coordlib.api.base import AsyncBlock, Node
 from coordlib.api.feeds.feed import Feed
-from coordlib.api.locks.grants import Grant, stop_listeners_of
+from coordlib.api.locks.grants import Grant, add_stop_listener, remove_stop_listener
 from coordlib.errors import ClusterClosed, CoordError, NoQuorum, UsageError
 from coordlib.operations.request import FOREVER_MS, OpGen
 
@@ -103,11 +103,11 @@ class FeedIteratorBase(Generic[T]):
     @contextmanager
     def _interruptible_wait(self) -> Iterator[None]:
         """Let the grant of `stop_with` interrupt the block's wait, and keep an outage from ending the loop."""
-        if self._grant is None:
+        grant = self._grant
+        if grant is None:
             yield
             return
-        listeners = stop_listeners_of(self._grant)
-        listeners.append(self._interrupt)  # the poll would otherwise last as long as the request timeout
+        add_stop_listener(grant, self._interrupt)  # the poll would otherwise last as long as the request timeout
         try:
             yield
         except NoQuorum as error:
@@ -117,7 +117,7 @@ class FeedIteratorBase(Generic[T]):
             if not self._has_ended:
                 raise
         finally:
-            listeners.remove(self._interrupt)
+            remove_stop_listener(grant, self._interrupt)
 
     # -- the start
 

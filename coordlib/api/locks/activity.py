@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from typing import Protocol
 
 from coordlib.api.activities import Activities, Activity, ActivityKind
@@ -18,7 +18,6 @@ class _AcquisitionView(LockClaim, Protocol):
 
     is_leadership: bool
     stop_checker: Owner | None  # the last thread or task that checked `grant.should_stop`
-    stop_listeners: list[Callable[[], None]]
 
     @property
     def session(self) -> SessionView: ...
@@ -33,6 +32,8 @@ class _AcquisitionView(LockClaim, Protocol):
     def is_held_in_context(self) -> bool: ...
 
     def waits_for(self, others: Collection[LockClaim]) -> bool: ...
+
+    def notify_stop_listeners(self) -> None: ...
 
 
 class LockActivity(Activity):
@@ -55,15 +56,11 @@ class LockActivity(Activity):
     def end(self) -> None:
         """Remove this activity from the record, because the lock has been released or lost."""
         super().end()
-        self._notify_stop_listeners()
+        self._acquisition.notify_stop_listeners()
 
     def ask_to_stop(self) -> None:
         if self._record.is_closing:  # holders continue if only the handlers are being stopped
-            self._notify_stop_listeners()
-
-    def _notify_stop_listeners(self) -> None:
-        for listener in self._acquisition.stop_listeners.copy():
-            listener()
+            self._acquisition.notify_stop_listeners()
 
     @property
     def _live_stop_checker(self) -> Owner | None:

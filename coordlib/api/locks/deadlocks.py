@@ -53,7 +53,7 @@ class LockClaim(Protocol):
         """Return True if it claims the lock `key` in the cluster of `node`, and could do so for ever."""
 
 
-class _HoldView(Protocol):
+class _CallerHold(Protocol):
     """The part of a `Hold` that these checks use."""
 
     owner: Owner | None
@@ -70,7 +70,7 @@ class _HoldView(Protocol):
 loop_acquisitions: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, WeakSet[LockClaim]]] = WeakKeyDictionary()
 
 
-def explain_endless_wait(waiter: LockClaim, holds: Collection[_HoldView]) -> str:
+def explain_endless_wait(waiter: LockClaim, holds: Collection[_CallerHold]) -> str:
     """Return an error message if the lock cannot become free for as long as the caller waits, or "" otherwise."""
     # If `asyncio.run()` is called inside a `with` block, the waiter's owner is a task, but the hold's owner is the
     # thread. The block cannot end before the task does, so both count as the caller.
@@ -88,7 +88,7 @@ def explain_endless_wait(waiter: LockClaim, holds: Collection[_HoldView]) -> str
     return ""
 
 
-def explain_possible_deadlock(waiter: LockClaim, holds: Collection[_HoldView]) -> str:
+def explain_possible_deadlock(waiter: LockClaim, holds: Collection[_CallerHold]) -> str:
     """Return a warning if a holder of the lock may be unable to continue while the caller waits, or else ""."""
     held_in_context = {hold.acquisition for hold in holds if hold.needs_owner}
     if is_excluded_by(waiter, held_in_context):

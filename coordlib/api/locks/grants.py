@@ -28,8 +28,9 @@ __all__ = [
     "GrantInEventLoop",
     "GrantState",
     "GrantStateName",
+    "add_stop_listener",
     "cancel_task",
-    "stop_listeners_of",
+    "remove_stop_listener",
 ]
 
 log = logging.getLogger("coordlib")
@@ -51,13 +52,14 @@ class _GrantSource(Protocol):
     """The part of an `Acquisition` that its grant uses."""
 
     name: str
-    stop_listeners: list[Callable[[], None]]
 
     @property
     def token(self) -> Token: ...
     @property
     def state(self) -> GrantStateName: ...
     def should_stop(self) -> bool: ...
+    def add_stop_listener(self, listener: Callable[[], None]) -> None: ...
+    def remove_stop_listener(self, listener: Callable[[], None]) -> None: ...
     def sleep(self, seconds: float) -> None: ...
     async def sleep_async(self, seconds: float) -> None: ...
     def remaining(self) -> float: ...
@@ -203,9 +205,13 @@ def cancel_task(grant: Grant) -> None:
         grant._acquisition.cancel_holders()
 
 
-def stop_listeners_of(grant: Grant) -> list[Callable[[], None]]:
-    """Return the list of functions to call when `grant.should_stop` becomes true. They must not block."""
-    return grant._acquisition.stop_listeners
+def add_stop_listener(grant: Grant, listener: Callable[[], None]) -> None:
+    """Have `listener` called when `grant.should_stop` becomes true. Any thread may call it, so it must not block."""
+    grant._acquisition.add_stop_listener(listener)
+
+
+def remove_stop_listener(grant: Grant, listener: Callable[[], None]) -> None:
+    grant._acquisition.remove_stop_listener(listener)
 
 
 GrantCallback = Callable[[Grant], Any]

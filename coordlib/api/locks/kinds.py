@@ -14,8 +14,9 @@ import threading
 from contextlib import AsyncExitStack, ExitStack
 from typing import TYPE_CHECKING, Generic, TypeVar
 
-from coordlib.api.locks.acquisition import Acquisition, Hold, context_holds
+from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.async_lock import AsyncLock
+from coordlib.api.locks.holds import Hold, context_holds
 from coordlib.api.locks.lock import Lock, LockBase
 from coordlib.api.locks.spec import LockSpec
 from coordlib.api.owners import Owner, current_owner

@@ -1,7 +1,7 @@
 """
 The client-side implementation of `with cluster.lock("x")`.
 
-Three kinds of objects take part. The last two are defined in `coordlib.api.locks.acquisition`.
+Three kinds of objects take part. The last two are defined in the modules `acquisition` and `holds`.
 
 * A `Lock` is what the application creates and may share between threads. It can be acquired any number of times.
 * An `Acquisition` is one attempt to get the lock from the cluster. If it succeeds, the application gets its `Grant`.
@@ -24,13 +24,9 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from coordlib.api.locks import inspection
-from coordlib.api.locks.acquisition import (
-    Acquisition,
-    Hold,
-    current_keeper,
-    hold_references,
-)
+from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.grants import Grant, cancel_task
+from coordlib.api.locks.holds import Hold, context_holds, current_keeper, hold_references
 from coordlib.api.locks.inspection import Contender, LockInfo
 from coordlib.api.locks.spec import LockSpec
 from coordlib.api.owners import Owner, current_owner, has_finished
@@ -62,7 +58,7 @@ class LockBase:
         self.name = spec.name
         self._spec = spec
         self._node = spec.node
-        self._new_acquisition = new_acquisition  # projections pass a factory of their own
+        self._new_acquisition = new_acquisition  # elections and projections pass a factory of their own
         # Several threads share these. The dicts are ordered sets, oldest first, and are copied before iteration.
         self._acquiring: dict[Acquisition, None] = {}  # so that `cancel` can stop them
         self._holds: dict[Hold, None] = {}  # may include released ones, until `_forget_old_holds` removes them
@@ -125,9 +121,9 @@ class LockBase:
         if self._spec.on_lost is cancel_task and not is_awaited:
             raise FlavourError("a thread cannot be cancelled: on_lost=cancel_task needs `async with`")
         owner = current_owner()
-        attempt = self._new_acquisition(self._spec, timeout, owner)  # this sends nothing yet
-        attempt.blocks_thread = not is_awaited
-        attempt.is_reentrant = self._is_reentrant
+        attempt = self._new_acquisition(  # this sends nothing yet
+            self._spec, timeout, owner, context_holds, blocks_thread=not is_awaited, is_reentrant=self._is_reentrant
+        )
 
         # Inside a `with` block that has released or lost the lock, `acquire()` reuses the hold of that block.
         hold = None if is_block else self._block_to_restore(owner)
@@ -287,10 +283,11 @@ class LockBase:
         task = current_owner()
         wait = True
         is_ended_by_cancel_task = False  # stays False if the task was also cancelled for another reason
-        if task in hold.acquisition.cancellations and isinstance(task, asyncio.Task):
+        cancellations = hold.acquisition.take_cancellations(task)
+        if cancellations and isinstance(task, asyncio.Task):
             # `cancel_task` has cancelled this task, possibly at both the suspension and the loss of the lock. Take
             # those cancellations back, like asyncio.timeout.
-            for _ in range(hold.acquisition.cancellations.pop(task)):
+            for _ in range(cancellations):
                 task.uncancel()
             wait = False  # the lock is lost or suspended, so the cluster may well be unreachable
             is_ended_by_cancel_task = task.cancelling() == 0 and isinstance(error, asyncio.CancelledError)

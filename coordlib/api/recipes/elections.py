@@ -19,9 +19,10 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from coordlib.api.base import NAME_SIZE_BYTES_MAX, AsyncBlock, Node, Token, encode_name
 from coordlib.api.encoding.codec import decode_value, encode_value
-from coordlib.api.locks.acquisition import Acquisition, Hold
+from coordlib.api.locks.acquisition import Acquisition, FindHolds
 from coordlib.api.locks.async_lock import AsyncLock
 from coordlib.api.locks.grants import Grant, GrantCallback
+from coordlib.api.locks.holds import Hold
 from coordlib.api.locks.inspection import info_gen
 from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.spec import LockSpec, lock_spec
@@ -78,15 +79,21 @@ class Campaign(Acquisition):
     grant is released or lost.
     """
 
-    is_leadership = True  # tells the lock code that this grant may be kept indefinitely, and released by any thread
-
-    def __init__(self, candidate: _Candidate, spec: LockSpec, timeout: float | None, owner: Owner | None) -> None:
-        super().__init__(spec, timeout, owner)
+    def __init__(
+        self,
+        candidate: _Candidate,
+        spec: LockSpec,
+        timeout: float | None,
+        owner: Owner | None,
+        context_holds: FindHolds,
+        **options: bool,
+    ) -> None:
+        super().__init__(spec, timeout, owner, context_holds, is_leadership=True, **options)
         self._candidate = candidate
         self._announcement: EphemeralKey | None = None
 
     def repeat(self) -> Acquisition:
-        return Campaign(self._candidate, self.spec, self.timeout, self.owner)
+        return Campaign(self._candidate, self.spec, self.timeout, self.owner, self._context_holds)
 
     def _request_token_gen(self) -> OpGen[int]:
         """Get the lock as any acquisition does, announce the new leader, and return the fencing token."""
@@ -204,7 +211,7 @@ class _ElectionBase(Generic[L]):
         if last_winner is None:
             return []
         # The campaign may also have the holds of running `@leader_only` calls, which belong to no lock object.
-        return [hold for hold in last_winner.holds if hold.lock is self._lock]
+        return [hold for hold in last_winner.holds if isinstance(hold, Hold) and hold.lock is self._lock]
 
     def _resign_gen(self) -> OpGen[None]:
         for hold in self._own_holds():

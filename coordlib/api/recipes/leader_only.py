@@ -19,7 +19,8 @@ from typing import Any, Final, ParamSpec, TypeVar, overload
 from coordlib.api.activities import Activity, ActivityKind
 from coordlib.api.base import Node, ask_gen
 from coordlib.api.decorators import check_function, check_result
-from coordlib.api.locks.acquisition import Acquisition, Hold, hold_references
+from coordlib.api.locks.acquisition import Acquisition, HoldView
+from coordlib.api.locks.holds import Hold, hold_references
 from coordlib.api.locks.spec import lock_spec
 from coordlib.api.recipes.elections import LOCK_PREFIX, AsyncElection, Campaign, Election, lock_name_of
 from coordlib.api.routing import shard_for
@@ -172,6 +173,6 @@ def _holding(campaign: Acquisition) -> Iterator[None]:
         hold.abandon()  # this releases the lock only if no other hold remains, as after a resignation
 
 
-def _is_hold_of_call(hold: Hold) -> bool:
+def _is_hold_of_call(hold: HoldView) -> bool:
     """Return True if `_holding` made `hold` for a running call, and False if it is a candidate's own hold."""
     return hold.owner is None

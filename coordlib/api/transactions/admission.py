@@ -21,7 +21,7 @@ The rules apply to joined requests and to transactions in an event loop. They ar
 
 A slot's holder may itself be waiting for nested work that needs a slot. To avoid a deadlock, the nested work gets a
 higher *rank*, and work never waits for holders of a lower rank (see `api.context.ranks`). `coordlib.txn.reservations`
-has the states of a slot. See also docs/internals/adr/0050-bursts-and-blocked-loops.md.
+has the states of a slot.
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ from coordlib.api.base import Node
 from coordlib.api.buffer.write_buffer import WriteBuffer
 from coordlib.api.context.ranks import rank_service
 from coordlib.api.context.scope import FailureRecorder, Scope, ScopeRole
-from coordlib.api.locks.acquisition import enter_keeper
+from coordlib.api.locks.holds import enter_keeper
 from coordlib.api.routing import sender
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.locks import TransactionLocks

@@ -29,7 +29,7 @@ from typing import Protocol
 from coordlib import patches
 from coordlib.api.activities import ANY_WORK, Activity, ActivityKind
 from coordlib.api.context.scope import Scope, ScopeRole, TransactionBlock, reset_request_context
-from coordlib.api.locks.acquisition import hold_references
+from coordlib.api.locks.holds import hold_references
 from coordlib.api.routing import sender
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.patching import install_patches

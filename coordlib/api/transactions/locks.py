@@ -22,8 +22,9 @@ from typing import Final
 
 from coordlib.api.base import Node, ask_gen
 from coordlib.api.context.lookup import current_scope, live_scope, unsupported_in_transaction
-from coordlib.api.locks.acquisition import Acquisition, Hold, context_holds, current_keeper
+from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.deadlocks import explain_endless_wait
+from coordlib.api.locks.holds import Hold, context_holds, current_keeper
 from coordlib.api.locks.inspection import explain_gen
 from coordlib.api.locks.spec import LockSpec
 from coordlib.api.routing import index_of, root_of
@@ -116,6 +117,8 @@ class TransactionLocks:
         needs_owner: True if only the code that began the transaction can finish it. It is False in a process that has
             joined another application's transaction, because the outcome arrives there in the background.
     """
+
+    is_hold: Final = False
 
     def __init__(self, node: Node, work: Work, history: LockHistory | None = None) -> None:
         self.is_open = True
@@ -327,8 +330,7 @@ class TransactionLocks:
         """Return `acquisition` once the cluster grants it, or a permit of this transaction that becomes idle first."""
         if permits := self._grants_of(acquisition.spec):
             try:
-                acquisition.find_substitute = partial(self._first_idle, permits)
-                yield from acquisition.acquire_gen()
+                yield from acquisition.acquire_until_substitute_gen(partial(self._first_idle, permits))
                 return acquisition
             except LockTimeout:
                 if idle := self._first_idle(permits):  # no other task can take it, because the key is reserved
@@ -336,8 +338,6 @@ class TransactionLocks:
                 if self.is_open or self._node.clock() >= acquisition.deadline_ms:
                     raise
                 # The transaction has just ended and released the idle permit, so ask the cluster again.
-            finally:
-                acquisition.find_substitute = None
         yield from acquisition.acquire_gen()
         return acquisition
 

@@ -39,7 +39,7 @@ from coordlib.api.context.deferral import deferring_scope, is_deferring
 from coordlib.api.context.independence import IndependentBlock
 from coordlib.api.context.lookup import innermost_scope
 from coordlib.api.context.scope import Scope, ScopeRole, current_context, leave_finished_transactions
-from coordlib.api.locks.acquisition import context_holds, hold_references
+from coordlib.api.locks.holds import context_holds, hold_references
 from coordlib.integrations.starlette import STARLETTE
 from coordlib.patches import Function, Library, PatchSet, PrivateName, When
 from coordlib.system import fork

@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple, NewType, TypeAlias
 from weakref import ReferenceType, WeakKeyDictionary, WeakSet, ref
 
 from coordlib.api.context.scope import current_context
-from coordlib.api.locks.acquisition import context_holds
+from coordlib.api.locks.holds import context_holds
 from coordlib.databases.locking_queries import OrmConnection
 from coordlib.databases.row_locks import LockedTables, LockingBlock, statement_observers
 from coordlib.sql.keys import TableKeys

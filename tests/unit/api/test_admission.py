@@ -17,7 +17,7 @@ import coordlib
 from coordlib.api.buffer.write_buffer import WriteBuffer
 from coordlib.api.context import ranks
 from coordlib.api.context.scope import Scope, ScopeRole, TransactionBlock
-from coordlib.api.locks.acquisition import hold_references
+from coordlib.api.locks.holds import hold_references
 from coordlib.api.transactions import admission
 from coordlib.errors import Overloaded, TransactionAborted
 from coordlib.operations.request import OpGen, run

@@ -10,9 +10,10 @@ from typing import Any, cast
 import pytest
 
 from coordlib.api.activities import Activities
-from coordlib.api.locks.acquisition import Acquisition, Hold
+from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.async_lock import AsyncLock
 from coordlib.api.locks.grants import cancel_task
+from coordlib.api.locks.holds import Hold
 from coordlib.api.locks.lock import LOST_HOLDS_MAX, Lock
 from coordlib.api.locks.spec import lock_spec
 from coordlib.cbor import encode

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from coordlib.api.locks.acquisition import Acquisition, _State
 from coordlib.api.locks.grants import GrantState
+from coordlib.api.locks.holds import context_holds
 from coordlib.api.locks.inspection import break_gen, contenders_gen, locked_gen
 from coordlib.api.locks.spec import LockSpec, lock_spec, multilock_spec
 from coordlib.errors import LockCancelled, LockLost
@@ -104,7 +105,7 @@ class LockKinds(Service):
     def _acquire_and_use_gen(self, worker: Worker, stream: RandomStream, spec: LockSpec) -> OpGen[None]:
         env, process = self.env, worker.process
         floor = max(self._tokens[name] for name in spec.keys)
-        grant = Acquisition(spec, stream.choice((0, 0.05, 2.0, 2.0, 5.0)))
+        grant = Acquisition(spec, stream.choice((0, 0.05, 2.0, 2.0, 5.0)), None, context_holds)
         if stream.random() < 0.1:
             env.world.after(
                 stream.randint(0, 200), lambda: grant.cancel() if process.is_up and not process.is_paused else None

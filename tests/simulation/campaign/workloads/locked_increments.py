@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextvars import Context
 from typing import Any, Final
 
-from coordlib.api.locks.acquisition import Hold
+from coordlib.api.locks.holds import Hold
 from coordlib.api.maps.sequential import _ASK, AsyncSequentialMap
 from coordlib.operations.request import OpGen
 from tests.simulation.campaign.workloads.base import Outcome, Service, Task, Worker, WorkloadEnv

@@ -8,6 +8,7 @@ from threading import BrokenBarrierError
 from typing import Any, Final
 
 from coordlib.api.encoding.codec import decode_value
+from coordlib.api.locks.holds import context_holds
 from coordlib.api.recipes.barriers import _BarrierBase, _parties_of
 from coordlib.api.recipes.elections import Campaign, Election
 from coordlib.api.recipes.groups import _GroupBase
@@ -118,7 +119,7 @@ class Recipes(Service):
     def _election_gen(self, worker: Worker, stream: RandomStream) -> OpGen[None]:
         node = self._groups[worker]._node
         election = Election(node, NAME, "elected")
-        campaign = Campaign(election._candidate, election._spec, 2.0, None)
+        campaign = Campaign(election._candidate, election._spec, 2.0, None, context_holds)
         yield from campaign.acquire_gen()
         try:
             yield Pause(stream.choice((0.01, 0.3)))
