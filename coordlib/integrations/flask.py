@@ -56,9 +56,9 @@ def _wrap_request(dispatch: Function) -> Function:
     def record_and_dispatch(app: Flask, /, *arguments: Any, **options: Any) -> Any:
         scope = request_scope()  # our record of the transaction that this request has joined, if any
         # A view may dispatch another request inside its own. The state of the outer request must then be kept.
-        if scope is not None and scope.request_state is None and HOOK_NAMES_KEY in request.environ:
+        if scope is not None and scope.hooks.request_state is None and HOOK_NAMES_KEY in request.environ:
             declared_names = request.environ[HOOK_NAMES_KEY]  # `WSGIMiddleware` has put its `flask_g` there
-            scope.request_state = _AppState(app, declared_names)
+            scope.hooks.request_state = _AppState(app, declared_names)
         return dispatch_and_report(app, *arguments, **options)
 
     return record_and_dispatch

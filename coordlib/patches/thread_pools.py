@@ -51,8 +51,22 @@ independent_executors: Final[WeakSet[Executor]] = WeakSet()  # the pools that `c
 _watched: Final[WeakSet[Future[Any]]] = WeakSet()  # futures of a transaction's jobs, whose callbacks are guarded too
 
 
+class _Jobs(Protocol):
+    """The jobs of one transaction. `api.context.jobs.SubmittedJobs` implements this protocol."""
+
+    def add(self, future: Future[Any]) -> None:
+        """Remember a job until it finishes, so that the transaction can tell whether any is still running."""
+
+    def wait_for_commit(self) -> bool:
+        """Wait for the outcome until shortly after the deadline, and return True if the transaction has committed."""
+
+
 class Submitter(Protocol):
     """The transaction that has submitted a job. `api.context.scope.Scope` implements this protocol."""
+
+    @property
+    def jobs(self) -> _Jobs:
+        """The jobs that the transaction has submitted."""
 
     @property
     def is_open(self) -> bool:
@@ -71,12 +85,6 @@ class Submitter(Protocol):
 
     def refuse(self, reason: RefusalReason, why: str) -> Exception:
         """Log that an operation is refused, prevent the commit if it is not too late, and return the error to raise."""
-
-    def add_job(self, future: Future[Any]) -> None:
-        """Remember a job until it finishes, so that the transaction can tell whether any is still running."""
-
-    def wait_for_commit(self) -> bool:
-        """Wait for the outcome until shortly after the deadline, and return True if the transaction has committed."""
 
 
 class PoolJob:
@@ -108,7 +116,7 @@ class PoolJob:
             # still commit, so in that case wait for the outcome below instead of raising.
             if self.submitter.is_open:
                 raise error
-        if not self.submitter.wait_for_commit():
+        if not self.submitter.jobs.wait_for_commit():
             raise self.submitter.refuse(
                 "wrong-context",
                 f"{action} comes from a job in a thread pool, and the transaction that submitted that job has not "
@@ -164,7 +172,7 @@ def guard_thread_pools(find_transaction: Callable[[], Submitter | None]) -> None
                 future = submit(pool, function, *arguments, **options)
             else:
                 future = submit(pool, partial(PoolJob(submitter).run, function), *arguments, **options)
-                submitter.add_job(future)
+                submitter.jobs.add(future)
             _watched.add(future)
             return future
 

@@ -82,7 +82,7 @@ class HookState(Protocol):
 
 
 process_hook_states: Final[set[HookState]] = set()
-"""The stores that all hooks of this process get values from. A request can add one more, `Scope.request_state`."""
+"""The stores that all hooks of this process get values from. A request can add one more, `Hooks.request_state`."""
 
 
 class Origin:

@@ -7,8 +7,10 @@ ends transactions is in `api.transactions`, and their reads and writes are in `a
 * `scope` decides which code is inside a transaction, and holds the state that this code shares. `lookup` finds
   the caller's transaction.
 * `savepoints` checks partial rollbacks.
-* `hooks` holds the functions to call when a transaction commits or aborts. `hook_runner` calls them, with the context
-  variables that `variables` has captured. `deferral` uses hooks to hold messages back until the commit.
+* `hooks` holds the functions to call when a transaction commits or aborts. `hook_registrar` adds them, together with
+  the context variables that `variables` captures, and `hook_runner` calls them. `deferral` uses hooks to hold messages
+  back until the commit.
+* `jobs` tracks the functions that a transaction has submitted to thread pools.
 * `independence` and `declarations` let the application exempt some work from a transaction, or from one of its checks.
 * `ranks` decides which transaction goes first when database connections are short.
 * `guards` makes a write depend on a lock still being held.

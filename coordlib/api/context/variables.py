@@ -2,7 +2,7 @@
 Carrying the application's context variables over to a hook.
 
 A hook runs later than the code that registered it, and possibly in another thread or task. It should still see that
-code's context variables, such as a request id for logging. So `Scope` calls `capture_variables` when a hook is
+code's context variables, such as a request id for logging. So `HookRegistrar` calls `capture_variables` when a hook is
 registered, and the captured values are restored while the hook runs.
 """
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
 from coordlib.api.base import Node
+from coordlib.api.context.hook_registrar import HookRegistrar
 from coordlib.api.context.hooks import Hook
 from coordlib.api.context.lookup import current_scope, innermost_scope
 from coordlib.api.context.scope import Scope, ScopeRole, current_context
@@ -176,7 +177,7 @@ class AutoEnlister:
             work.refuse(RELEASED_EARLY)
 
     def capture_origin(self) -> Origin:
-        return self.scope.capture_origin()
+        return HookRegistrar(self.scope).capture_origin()
 
     def on_commit(self, hook: Hook, in_thread: InThread, origin: Origin | None) -> None:
-        self.scope.add_hook("on_commit", hook, in_thread, origin)
+        HookRegistrar(self.scope).add("on_commit", hook, in_thread, origin)

@@ -29,6 +29,7 @@ from typing import Final, Protocol
 from coordlib.api.activities import Activity, ActivityKind
 from coordlib.api.base import Node
 from coordlib.api.buffer.write_buffer import WriteBuffer
+from coordlib.api.context.hook_runner import HookRunner
 from coordlib.api.context.ranks import rank_service
 from coordlib.api.context.scope import FailureRecorder, Scope, ScopeRole
 from coordlib.api.locks.holds import enter_keeper
@@ -108,7 +109,7 @@ class _WaitingHooks:
         def run_hooks() -> None:
             try:
                 for scope, loop in self.scopes.copy().items():
-                    Context().run(self._run, activity, scope.outcome_hooks_gen(is_committed), loop)
+                    Context().run(self._run, activity, HookRunner(scope).after_outcome_gen(is_committed), loop)
             finally:
                 activity.end()
 
@@ -212,7 +213,7 @@ class ServiceCallee(_Callee):
                 break
             yield flush
         self.scope.check_sessions()
-        if self.scope.hooks.need_outcome or self.scope.has_running_jobs:
+        if self.scope.hooks.need_outcome or self.scope.jobs.are_running:
             needs_listener = branch.on_outcome is None  # otherwise an earlier call has already added one
             if needs_listener:
                 session = yield from self._node.component(Coordinator).gtids.session_gen()
@@ -321,14 +322,15 @@ class HttpCallee(_Callee):
         if self._failure.reason:
             return  # a failed request will not vote yes, so there is nothing to flush or to listen for
         try:
-            yield from self.scope.before_commit_gen()
+            yield from HookRunner(self.scope).before_commit_gen()
+            self.scope.check_work_is_complete()
             self.scope.buffer.check_open()
         except Exception as error:
             self._failure.fail(error)
             self._branch.doom(self._failure.reason)  # forbid the commit, because a flush may have stopped halfway
             raise
         has_locks = bool(self._locks.collect())
-        if has_locks or self.scope.hooks.need_outcome or self.scope.has_running_jobs:
+        if has_locks or self.scope.hooks.need_outcome or self.scope.jobs.are_running:
             # Locks, hooks and jobs need the outcome, which is only sent to branches that vote yes.
             bqual = self._branch.name_branch(LISTENERS.tag)
             self._branch.enlist(Listener(bqual, self._session, has_locks=has_locks))
@@ -377,7 +379,7 @@ class HttpCallee(_Callee):
             why = self._failure.reason or "it came late"
             self.scope.hooks.log_dropped(f"its request is not part of the commit: {why}")
         if vote.status != Status.VOTED:
-            yield from self.scope.outcome_hooks_gen(is_committed=False)
+            yield from HookRunner(self.scope).after_outcome_gen(is_committed=False)
 
     def abandon(self) -> None:
         if not self._has_begun_voting:

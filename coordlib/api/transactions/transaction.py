@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
 from coordlib.api.base import AsyncBlock, K, Node, Revision, V
 from coordlib.api.context.guards import Guard, fence_of
+from coordlib.api.context.hook_registrar import HookRegistrar
 from coordlib.api.context.hooks import Hook
 from coordlib.api.context.lookup import current_scope
 from coordlib.api.context.scope import Scope, ScopeRole
@@ -183,7 +184,7 @@ class _TransactionBase:
         Raises:
             TransactionRefused: The caller is a method of a hosted service.
         """
-        self._lifecycle.scope.add_hook("before_commit", hook)
+        HookRegistrar(self._lifecycle.scope).add("before_commit", hook)
 
     def on_commit(self, hook: Hook) -> None:
         """
@@ -196,7 +197,7 @@ class _TransactionBase:
         In a hosted service or an HTTP callee, the hook runs in that process when the outcome arrives: on a new thread,
         or in the event loop of an `AsyncCluster`. The caller waits for such hooks for up to a second.
         """
-        self._lifecycle.scope.add_hook("on_commit", hook)
+        HookRegistrar(self._lifecycle.scope).add("on_commit", hook)
 
     def on_abort(self, hook: Hook) -> None:
         """
@@ -207,7 +208,7 @@ class _TransactionBase:
         In an HTTP callee, the hook also runs if only this request has failed and the caller commits without it. In a
         hosted service, it runs once the service's work has been rolled back, even if the method has raised.
         """
-        self._lifecycle.scope.add_hook("on_abort", hook)
+        HookRegistrar(self._lifecycle.scope).add("on_abort", hook)
 
     # -- `async with`, which a `Transaction` supports too
 

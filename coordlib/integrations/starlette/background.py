@@ -215,7 +215,7 @@ async def _wait_in_request(outcome: _Outcome) -> bool:
         return False  # the request would keep its locks while it waits, and the caller may need them to finish
     with _logging_cancellation():
         decision = asyncio.wrap_future(outcome.is_committed)
-        await asyncio.wait([decision], timeout=outcome.scope.outcome_timeout_seconds)
+        await asyncio.wait([decision], timeout=outcome.scope.jobs.outcome_timeout_seconds)
     return outcome.is_known
 
 

@@ -1,4 +1,4 @@
-"""Bugs that break one of the six rules in docs/internals/adr/0048-joining-without-guessing.md."""
+"""Bugs that break one of the six rules of joining a transaction, which the numbered comments below state."""
 
 from __future__ import annotations
 
@@ -97,8 +97,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.patches.thread_pools:PoolJob.check",
-                "not self.submitter.wait_for_commit()",
-                "not self.submitter.wait_for_commit() and not _mutant_hit()",
+                "not self.submitter.jobs.wait_for_commit()",
+                "not self.submitter.jobs.wait_for_commit() and not _mutant_hit()",
             )
         ],
     ),
