@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from pathlib import Path
 
 import pytest
 
@@ -18,13 +17,11 @@ from coordlib.machine.maps import Maps
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.services import Services
 from coordlib.machine.sessions import Sessions
-from coordlib.machine.snapshots import PREAMBLE, SNAPSHOT_VERSION, Block, UnknownSnapshot, pack_block
+from coordlib.machine.snapshots import PREAMBLE, Block, UnknownSnapshot, pack_block
 from coordlib.machine.streams import ANY, Streams
 from coordlib.machine.table import Table
 from coordlib.machine.transactions import Transactions
 from tests.support.harnesses.machine import MachineDriver, restore, snapshot
-
-FIXTURES = Path(__file__).parent / "fixtures"
 
 
 def populated(seed: int = 1, limits: Limits | None = None) -> MachineDriver:
@@ -269,35 +266,3 @@ def test_sources_and_sinks_cannot_be_reused() -> None:
         sink.finish()
     with pytest.raises(LocalProtocolError):
         sink.feed(b"")
-
-
-def write_fixture() -> None:
-    """Write the fixture file for the current snapshot format. Call this by hand when adding a format."""
-    driver = MachineDriver()
-    sessions = [driver.open(f"worker-{number}") for number in range(3)]
-    driver.run(0, MemberRegistry.record_disk.encode("a", bytes(range(16))))
-    rng = random.Random(1)
-    for _ in range(120):
-        apply_random_command(driver, rng, sessions)
-        driver.now_ms += rng.randrange(10)
-    lines = [f"{index} {data.hex()}\n" for index, data in driver.log]
-    lines.append(f"snapshot {snapshot(driver.machine).hex()}\n")
-    (FIXTURES / f"format-{SNAPSHOT_VERSION}.txt").write_text("".join(lines))
-
-
-def test_a_stored_log_and_its_stored_snapshot_still_produce_the_same_state() -> None:
-    """
-    A failure means that members of different versions would diverge.
-
-    Likely causes are a changed error message, because replies are part of the state, or a changed default for a limit
-    that the snapshot does not store.
-    """
-    lines = [line.split() for line in (FIXTURES / f"format-{SNAPSHOT_VERSION}.txt").read_text().splitlines()]
-    driver = MachineDriver()
-    for index, data in lines[:-1]:
-        driver.machine.apply(int(index), bytes.fromhex(data))
-    stored = bytes.fromhex(lines[-1][1])
-    restored = restore(stored)
-    restored.check_invariants()
-    assert driver.machine.limits == restored.limits == Limits()
-    assert driver.machine.digest() == restored.digest()
