@@ -1,0 +1,58 @@
+"""Check that the values that every release has stored are still read, compared and rewritten correctly."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from coordlib import Cluster
+from tests.support.command_line import CommandLine
+from tests.support.releases.files import each_release
+from tests.support.releases.opening import each_source, open_sample
+from tests.support.releases.values import KEYS, TYPED, NewProfile, OldProfile, Point
+
+pytestmark = [pytest.mark.slow, each_source, each_release("values.tar.xz")]
+
+
+@pytest.fixture
+def cluster(sample: Path, source: str, cli: CommandLine, tmp_path: Path) -> Iterator[Cluster]:
+    with open_sample(sample, source, tmp_path, cli) as cluster:
+        yield cluster
+
+
+def test_each_value_is_read_exactly_and_still_matches_in_compare_and_set(cluster: Cluster) -> None:
+    for name, (value_type, value) in TYPED.items():
+        stored = cluster.map(name, value_type=value_type)
+        assert stored["key"] == value, name
+        assert repr(stored["key"]) == repr(value), name  # `==` ignores time zones, trailing zeros and some types
+        assert stored.compare_and_set("key", value, value), name
+
+
+def test_keys_are_found_and_keep_their_order(cluster: Cluster) -> None:
+    for name, keys in KEYS.items():
+        stored = cluster.map(f"keys-{name}")
+        assert list(stored) == keys
+        assert [stored[key] for key in keys] == [name] * len(keys)
+
+
+def test_two_versions_of_a_class_can_use_each_others_values(cluster: Cluster) -> None:
+    old = cluster.map("profiles", value_type=OldProfile)
+    new = cluster.map("profiles", value_type=NewProfile)
+    assert new.compare_and_set("old", NewProfile("ann"), NewProfile("anna"))
+    assert old.compare_and_set("new", OldProfile("bob"), OldProfile("bobby"))
+    assert new.snapshot() == {"old": NewProfile("anna"), "new": NewProfile("bobby", is_admin=True)}
+
+
+def test_eventual_maps_merge_new_writes_with_the_stored_ones(cluster: Cluster) -> None:
+    assert cluster.map("latest", consistency="eventual", value_type=Point).snapshot() == {"key": Point(1, 2.0)}
+    assert cluster.map("all", consistency="eventual", resolve="keep-all").snapshot() == {"key": ["apple"]}
+    assert cluster.map("max", consistency="eventual", resolve="max").snapshot() == {"key": 12}
+    assert cluster.map("min", consistency="eventual", resolve="min").snapshot() == {"key": 12}
+    counter = cluster.map("counter", consistency="eventual", resolve="counter")
+    counter.add("key", 3)
+    assert counter.snapshot() == {"key": 5}
+    guests = cluster.map("set", consistency="eventual", resolve="set")
+    guests.add("key", "cat")
+    assert guests.snapshot() == {"key": ["ann", "cat"]}
