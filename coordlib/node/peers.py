@@ -88,12 +88,14 @@ class Peers:
 
     Attributes:
         known: All the other members, by name.
+        too_old: The names of the peers whose latest profile has shown a version that this node refuses to work with.
         is_formed: True if this node belongs to a cluster.
     """
 
     def __init__(self, membership: Membership, out: Actions) -> None:
         self.membership = membership
         self.known: dict[str, Peer] = {}
+        self.too_old: set[str] = set()
         self.is_formed = False
         self.profile: Profile | None = None  # this node's features and fitness to lead; sent with each announcement
         self._out = out
@@ -114,6 +116,7 @@ class Peers:
         ]
         for name in removed:
             del self.known[name]
+            self.too_old.discard(name)
             links[name] = Redirect("", is_new_member=True)  # disconnect
         for name, endpoint in membership.dialed.items():
             peer = self.known.get(name)

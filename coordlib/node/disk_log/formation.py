@@ -199,9 +199,11 @@ class Formation:
             self._enter(self._random_bytes(16), self._founding_disks(), "formed a new cluster")
 
     def _knows_of_a_cluster(self) -> bool:
-        """Return True if this node is joining a cluster, or if any message has shown that a cluster exists."""
+        """Return True if this node is joining a cluster, or if any message has shown that a cluster may exist."""
         if self._disk.identity.cluster_uuid or self._peers.membership.cluster_uuid:
             return True
+        if self._peers.too_old:
+            return True  # the announcement of such a peer is dropped, and may have named a cluster
         return self._refusal is not None or any(peer.is_formed for peer in self._peers.known.values())
 
     def _current_announcements(self) -> dict[str, Announce]:

@@ -40,6 +40,7 @@ class EtcdPeers:
 
     Attributes:
         members: The registered members, as of the last poll of etcd.
+        too_old: The names of those that this member refuses to work with (see `Peers`).
     """
 
     def __init__(
@@ -48,6 +49,7 @@ class EtcdPeers:
         membership = peers.membership
         self.run_id = run_id
         self.members: dict[str, MemberEntry] = {}
+        self.too_old = peers.too_old
         self._peers = peers
         self._keyring = keyring
         self._out = out
@@ -87,6 +89,14 @@ class EtcdPeers:
     def connected(self) -> list[str]:
         """Return the names of the members that are connected to this member and accept its messages."""
         return [name for name, peer in self._peers.known.items() if peer.is_up and peer.is_trusted]
+
+    def unreachable(self) -> list[str]:
+        """Return the sorted names of the other registered members that are neither connected nor too old."""
+        return sorted(self.members.keys() - {self._record.name, *self.connected(), *self.too_old})
+
+    def problems(self) -> list[str]:
+        """Return a message for operators about each member that is too old."""
+        return [self._peers.known[name].problem for name in sorted(self.too_old)]
 
     def peer_up(self, name: str, *, is_same_run: bool) -> None:
         """Announce this member on a new connection. A peer that may have restarted must answer to be trusted again."""

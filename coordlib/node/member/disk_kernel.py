@@ -320,4 +320,5 @@ class DiskKernel(MemberKernel):
             return ()
         members = voters + learners
         followers = [name for name in members if name != self.node_id]
+        # A reachable member is trusted, so its profile has shown that it keeps copies.
         return members if all(self.can_reach(name) for name in followers) else ()

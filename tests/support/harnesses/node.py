@@ -9,6 +9,7 @@ from typing import Any
 from coordlib.api.base import ask_gen
 from coordlib.api.maps.base import _MapBase
 from coordlib.config.model import Timing, Tuning
+from coordlib.machine.features import known_features
 from coordlib.machine.limits import Limits
 from coordlib.node.member.disk_kernel import DiskKernel
 from coordlib.operations.request import OpGen
@@ -65,6 +66,15 @@ def start_all(world: World) -> None:
     """Start all members, and wait until they have a leader."""
     world.start_all()
     assert world.run(TIMEOUT_MS, lambda: all_have_leader(world))
+
+
+def start_too_old(world: World, name: str) -> MemberProcess:
+    """Start a member that has the profile of version 0.6.0, and that refuses no peer, as in that version."""
+    member = world.start_member(name)
+    profiles = member.kernel.profiles
+    profiles._features = known_features()
+    profiles.set_memory_limit(0)  # rebuilds the profile from the features
+    return member
 
 
 def all_have_leader(world: World) -> bool:
