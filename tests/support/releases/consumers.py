@@ -16,6 +16,7 @@ from typing import Any
 from unittest.mock import patch
 
 import coordlib
+from coordlib.types import ConsumerGroup, Projection
 from tests.support.command_line import Members
 from tests.support.programs import until
 
@@ -29,22 +30,22 @@ def deposit(cluster: coordlib.Cluster, amount: int) -> list[int]:
     return [cluster.stream(account).append(("Deposited", {"amount": amount})).position for account in ACCOUNTS]
 
 
-def catch_up(cluster: coordlib.Cluster, consumer: coordlib.ConsumerGroup | coordlib.Projection) -> None:
+def catch_up(cluster: coordlib.Cluster, consumer: ConsumerGroup | Projection) -> None:
     """Run a consumer until it has processed all events."""
     *_, last = cluster.events()
     with consumer:
         assert consumer.wait(last.position, timeout=60), consumer.error
 
 
-def receipts(cluster: coordlib.Cluster, handler: Callable[[Any], object]) -> coordlib.ConsumerGroup:
+def receipts(cluster: coordlib.Cluster, handler: Callable[[Any], object]) -> ConsumerGroup:
     return cluster.consumer_group("receipts", {"Deposited": handler}, attempts=1)
 
 
-def mailer(cluster: coordlib.Cluster, handler: Callable[[Any], object]) -> coordlib.Projection:
+def mailer(cluster: coordlib.Cluster, handler: Callable[[Any], object]) -> Projection:
     return cluster.projection("mailer", {"Deposited": handler})
 
 
-def into_map(cluster: coordlib.Cluster) -> coordlib.Projection:
+def into_map(cluster: coordlib.Cluster) -> Projection:
     def add(event: Any, balances: Any) -> None:
         balances[event.stream] = balances.get(event.stream, 0) + event.data["amount"]
 
@@ -54,7 +55,7 @@ def into_map(cluster: coordlib.Cluster) -> coordlib.Projection:
     return cluster.projection("in-map", {"Deposited": add}, into=cluster.map("balances"), on_live=switch)
 
 
-def into_table(cluster: coordlib.Cluster, directory: Path) -> coordlib.Projection:
+def into_table(cluster: coordlib.Cluster, directory: Path) -> Projection:
     def add(event: Any, cursor: Any) -> None:
         cursor.execute("INSERT INTO deposits VALUES (?, ?)", (event.stream, event.data["amount"]))
 
