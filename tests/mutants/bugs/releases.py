@@ -1,5 +1,5 @@
 """
-Bugs in the release of a lock that returns before its commit (ADR 83).
+Bugs in the release of a lock that returns before its commit.
 
 They let a later operation see the released grant, or tell a holder that it still had a lock which it has lost.
 """

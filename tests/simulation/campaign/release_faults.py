@@ -1,5 +1,5 @@
 """
-Faults that are aimed at the moment when the release of a lock returns before its commit (ADR 83).
+Faults that are aimed at the moment when the release of a lock returns before its commit.
 
 Only a quiet, fully connected cluster lets a release return early, and the commit follows within milliseconds, so random
 faults hardly ever separate the two. In each round of this phase, a process releases a lock while the network keeps that

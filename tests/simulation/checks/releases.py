@@ -1,5 +1,5 @@
 """
-Check what applications see after the release of a lock has returned, which may be before its commit (ADR 83).
+Check what applications see after the release of a lock has returned, which may be before its commit.
 
 No operation that begins afterwards may see the grant, and the answer that the lock was held must be the log's answer
 too. Neither rule depends on clocks.
