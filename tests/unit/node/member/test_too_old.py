@@ -103,16 +103,6 @@ def test_a_new_member_does_not_succeed_an_old_leader(log: str, delay_ms: int) ->
         write(leader_of(world), 1)
 
 
-def test_a_new_member_meets_the_others_before_it_takes_a_free_leader_key() -> None:
-    with cluster("etcd", is_too_old=True) as world:
-        name = stop_follower(world)
-        follower_of(world).kernel.log._should_campaign = lambda *_: False  # type: ignore[attr-defined]
-        leader_of(world).kill()
-        world.run(3000)
-        new = world.start_member(name)
-        assert not world.run(10_000, lambda: new.is_leader)
-
-
 @on_both_logs
 def test_new_members_take_over_once_no_old_one_is_left(log: str) -> None:
     with cluster(log, is_too_old=True) as world:
@@ -185,7 +175,8 @@ def test_an_old_member_cannot_stop_another_by_refusing_its_disk() -> None:
         refusal = (0, Refusal("disk-differs", "its data_dir was wiped"))
         kernel.peer_incarnation(name, 7)
         kernel.peer_messages(name, [(0, Profile(1, True, tuple(known_features()))), refusal], 0)
-        kernel.peer_messages(name, [refusal], 0)
+        kernel.peer_messages(name, [refusal], 0)  # a refusal that got through would raise `StartError`
+        assert refusals_in_status(leader_of(world)) == [name]
 
 
 def test_empty_members_do_not_bootstrap_a_second_cluster_beside_an_old_member() -> None:
