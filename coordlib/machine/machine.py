@@ -113,12 +113,12 @@ class Machine:
         scans_max: The maximum number of cursors, which keep a map as it was for a scan that is in progress.
         contacts: Returns the address of each member, and whether it responds. The default, `dict`, returns no members.
         events: The storage from which queries read the events reported by `EventsAppended`.
+        admit_events: A function that takes the size of new stream events, and raises an error if there is no room to
+            store them. Its answer does not come from the log, so only `check` uses it, and never `apply`.
 
     Attributes:
         applied_index: The index of the last applied entry.
         applied_commands: The types of command, by number, that this process has executed. It is not replicated.
-        admit_events: A function that takes the size of new stream events, and raises an error if there is no room to
-            store them. Its answer does not come from the log, so only `check` uses it, and never `apply`.
         sessions: The current `Sessions`.
         lookup: Returns the stored reply to a request, if there is one. It is `sessions.lookup`.
     """
@@ -131,11 +131,12 @@ class Machine:
         scan_items_max: int = 4096,
         scans_max: int = 64,
         events: EventSource | None = None,
+        admit_events: Callable[[int], None] | None = None,
         contacts: Contacts = dict,
     ) -> None:
         self.applied_index = 0
         self.applied_commands: set[int] = set()
-        self.admit_events: Callable[[int], None] | None = None
+        self._admit_events = admit_events
         self._reclaimer = Reclaimer()  # frees discarded data gradually, see `free_slice`
         # A cache of recently checked commands, so that a leader decodes each distinct command only once. A decoded
         # command is `(declared, args, guard)`: the `Command` that a kind has declared, its arguments, and its guard.
@@ -240,7 +241,7 @@ class Machine:
         context = self._context
         context.session = session
         context.pending_bytes = pending_bytes
-        context.admit_events = self.admit_events
+        context.admit_events = self._admit_events
         context.data_growth_bytes = 0
         declared.check(context.kinds[declared.kind], *args)
         return context.data_growth_bytes
