@@ -13,6 +13,9 @@ After `_HeldJob` and its helpers, the module has three groups of patches:
 Each `_wrap_*` function receives one of RQ's methods, and returns its replacement. A `Scope` is coordlib's state of the
 caller's transaction. `Scope.refuse` prevents the commit, and returns the error to raise. `should_defer` is true in a
 transaction, unless the application has exempted the queue, or its whole class, with `coordlib.independent`.
+
+A withdrawal is not deferred, because the job would stay visible, and "cancel it, then schedule one if there is none"
+would commit with no job at all.
 """
 
 from __future__ import annotations

@@ -8,6 +8,11 @@ transport moves frames over sockets, and `Links` turns those into authenticated 
 The loop sleeps in a single poll until there is input or a timer is due. In each turn it passes all waiting input to the
 kernel, fires the timers, and carries out the actions. In the meantime, the next batch accumulates in the queues. Only
 the node thread may use the kernel. Other threads `ask` it to run a function, a *question*, in its next turn.
+
+All messages take this one path. A request wakes several threads with cold caches, so its cost follows the amount of
+distinct code that it touches, and no function stands out in a profile. msgspec, `RWF_DSYNC`, `O_DIRECT` and bypassing
+Raft's `Ready` gain nothing measurable. Callers do not send for themselves, because `KeyboardInterrupt` could then
+arrive anywhere in the session's code, and a blocked event loop would stop its keep-alives.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""How `Cluster.close` decides whether to wait for a lock to be released."""
+"""
+How `Cluster.close` decides whether to wait for a lock to be released.
+
+Closing asks holders to stop, through `Grant.should_stop`. Reporting the grant as lost, or cancelling the task, would
+make a short block abandon work that it could finish. The end of the main thread is no such signal, because many
+programs start their workers and then let it end.
+"""
 
 from __future__ import annotations
 

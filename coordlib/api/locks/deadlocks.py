@@ -14,6 +14,9 @@ Both functions take two arguments:
 * `waiter` is the acquisition that is about to wait. It must have no timeout.
 * `holds` has the holds through which the caller has a lock. Holds are kept in a context variable, so they include those
   that the caller has inherited from the code that started it.
+
+A task's own block counts as certain, although another task could close it through an `AsyncExitStack`. Only the call
+stack could tell, and with a mere warning, a handler that nests a lock by mistake would keep it from every process.
 """
 
 from __future__ import annotations

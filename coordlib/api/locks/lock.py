@@ -13,6 +13,9 @@ Inside a transaction, the release is put off until the transaction has finished.
 Entering a block runs `Lock.__enter__`, `LockBase._acquire_gen` and `Acquisition.acquire_gen`. Leaving it runs
 `Lock.__exit__`, `Hold.release_gen` and `Acquisition.release_gen`. The methods named `..._gen` are generators that yield
 requests, so that threads, tasks and the simulator run the same code (see `coordlib.operations.request`).
+
+If any thread could release, as with `threading.Lock`, one mistake could free another holder's lock, whereas a strict
+owner could never hand a lock over. So only a caller that has never acquired through the object may release for another.
 """
 
 from __future__ import annotations

@@ -22,6 +22,9 @@ The rules apply to joined requests and to transactions in an event loop. They ar
 A slot's holder may itself be waiting for nested work that needs a slot. To avoid a deadlock, the nested work gets a
 higher *rank*, and work never waits for holders of a lower rank (see `api.context.ranks`). `coordlib.txn.reservations`
 has the states of a slot.
+
+An extra connection for every transaction would need no slots, but pools of twice their configured size can exhaust the
+server. Django's pool sets no limit, because a plain request also keeps its connection to the end, on its own thread.
 """
 
 from __future__ import annotations

@@ -16,6 +16,9 @@ which ask that branch to prepare, and then to commit or abort.
 
 A service without a database can take part in the commit through its own `prepare` method. What that method returns is
 kept in a *journal* until the outcome, so that the service can finish after a crash (see `txn.journal_resource`).
+
+New calls queue for a limited number of threads, because a burst on one row would otherwise use up the database's
+connections.
 """
 
 from __future__ import annotations

@@ -10,6 +10,8 @@ that moment count, so that continuous traffic cannot prolong the wait. Live bran
 milliseconds. If a branch is still prepared after `GRACE_MS`, the cluster object is started, and its ordinary recovery
 does the work. The database is polled throughout, so if another process finishes the branch, the wait ends even if
 this process cannot reach the cluster.
+
+The cluster object is not always started, because every migration would then need a quorum.
 """
 
 from __future__ import annotations

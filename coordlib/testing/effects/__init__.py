@@ -16,6 +16,8 @@ A second check, in `unlocked`, looks for lost updates in the SQL statements of e
 interprets the text of those statements.
 
 Invariant: the check never changes what a request does, and installs nothing until it is turned on.
+
+Effects are logged instead of refused, because applications swallow exceptions halfway through their work.
 """
 
 from __future__ import annotations
