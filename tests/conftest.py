@@ -188,13 +188,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--suite",
         default="all",
-        choices=["all", "quick", "rest"],
-        help="run only the quick suite, or only the rest; see tests/support/suites.py",
+        choices=["all", "quick", "rest", "sample"],
+        help="run only the quick suite, the rest, or a sample of the rest; see tests/support/suites.py",
     )
     parser.addoption(
         "--cells",
         default="sample",
-        choices=["sample", "all", "local", "members", "etcd", "shards", "aged"],
+        choices=["sample", "main", "all", "local", "members", "etcd", "shards", "aged"],
         help="which combinations of API and backend the contract suite runs on; see tests/contract/conftest.py",
     )
 
@@ -214,3 +214,5 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
         items[:] = [item for item in items if suites.is_quick(item)]
     elif suite == "rest":
         items[:] = [item for item in items if not suites.is_quick(item)]
+    elif suite == "sample":
+        items[:] = suites.sample_of([item for item in items if not suites.is_quick(item)])

@@ -13,7 +13,7 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  # The full check takes about an hour, so this job gives a pull request its first answer.
+  # This job needs no container and few packages, so it gives a pull request its first answer.
   quick:
     if: github.event_name == 'pull_request'
     runs-on: ubuntu-latest
@@ -49,7 +49,7 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: .ci/run
+      - run: .ci/run ${{ github.event_name == 'push' && 'full' || '' }}
 
   # The container above has only one Python, so this job checks the wheel on the others.
   wheel:

@@ -19,9 +19,9 @@ each test runs on it with only one API.
 - `@pytest.mark.aged_only` marks a test that reads the old state of `aged`, and runs only there.
 - A test without the `cluster` fixture creates its own clusters, processes or simulation, and runs once.
 
-`--cells all` runs every cell, and `--cells etcd` runs the cells of one backend. By default, each test runs once on the
-local backend, and also in a fixed sample of its other cells, which never includes `aged`. With `--cells all`, the cells
-outside that sample count as slow tests.
+By default, each test runs once on the local backend, and also in a fixed sample of its other cells, which never
+includes `aged`. `--cells main` adds the other API on `local`, and one API on `members`. `--cells all` runs every cell.
+With these two, the cells outside the sample count as slow tests. `--cells etcd` runs the cells of one backend.
 """
 
 from __future__ import annotations
@@ -69,7 +69,10 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     wanted = metafunc.config.getoption("--cells")
     if wanted == "sample":
         parameters = [pytest.param(cell) for cell in sample]
-    elif wanted == "all":
+    elif wanted in ("main", "all"):
+        if wanted == "main":
+            main = [*sample, Cell(apis[-1], "local"), Cell(apis[0], "members")]
+            cells = [cell for cell in cells if cell in main]
         parameters = [pytest.param(cell, marks=[] if cell in sample else [pytest.mark.slow]) for cell in cells]
     else:
         parameters = [pytest.param(cell) for cell in cells if cell.backend == wanted]

@@ -1,13 +1,21 @@
 """
-The division of the tests into the quick suite, which `make test` runs, and the rest.
+The division of the tests into the quick suite, which `make test` runs, and the rest, of which `.ci/run` runs a sample.
 
 The quick suite exercises coordlib's own features with one driver and one framework of each kind, so it needs few
 packages. It consists of the modules in `QUICK_MODULES`, without their slow tests and without the variants for other
-databases and drivers, plus the `QUICK_TESTS`. It imports no other test module.
+databases and drivers, plus the `QUICK_TESTS`. It imports no other test module. If it skipped the tests whose packages
+are missing instead, what it covers would depend on what had been installed before.
+
+The sample has the `WHOLE_MODULES`, and a share of every other module. It is the same for every commit, so that a fault
+which it has missed does not fail an unrelated change later.
 """
 
 from __future__ import annotations
 
+import math
+import zlib
+from collections import defaultdict
+from collections.abc import Sequence
 from fnmatch import fnmatch
 from pathlib import Path
 
@@ -71,24 +79,46 @@ OTHER_DATABASES = frozenset(
     ["asyncpg", "maria", "mariadb", "mariadb_server", "mysql", "mysql_server", "mysqldb", "psycopg2", "pymysql"]
 )
 
+# The sample has all tests of these modules: every feature, both ORMs, the three database servers, and the stored data.
+WHOLE_MODULES = (
+    "contract/*",
+    "integration/cli/test_releases.py",
+    "integration/cli/test_stored_*.py",
+    "integration/databases/test_async_sqlalchemy.py",
+    "integration/databases/test_django.py",
+    "integration/databases/test_mariadb.py",
+    "integration/databases/test_postgresql.py",
+    "integration/databases/test_sqlalchemy.py",
+    "integration/databases/test_transactions.py",
+    "mutants/test_mutants.py",
+)
+SAMPLE_ONE_IN = 8
 
-def is_in_quick_modules(module: str) -> bool:
-    """Return True if `QUICK_MODULES` covers `module`, which is a path relative to the folder of the tests."""
-    return module not in EXCEPT_MODULES and any(fnmatch(module, pattern) for pattern in QUICK_MODULES)
+
+def _module_of(path: Path) -> str:
+    return path.relative_to(TESTS).as_posix()
+
+
+def _matches(module: str, patterns: Sequence[str]) -> bool:
+    return any(fnmatch(module, pattern) for pattern in patterns)
+
+
+def _is_in_quick_modules(module: str) -> bool:
+    return module not in EXCEPT_MODULES and _matches(module, QUICK_MODULES)
 
 
 def has_quick_tests(path: Path) -> bool:
-    module = path.relative_to(TESTS).as_posix()
-    return module in QUICK_TESTS or is_in_quick_modules(module)
+    module = _module_of(path)
+    return module in QUICK_TESTS or _is_in_quick_modules(module)
 
 
 def is_quick(test: pytest.Function) -> bool:
     if _is_for_another_database(test):
         return False
-    module = test.path.relative_to(TESTS).as_posix()
+    module = _module_of(test.path)
     if QUICK_TESTS.get(module) == test.originalname:
         return True
-    return is_in_quick_modules(module) and test.get_closest_marker("slow") is None
+    return _is_in_quick_modules(module) and test.get_closest_marker("slow") is None
 
 
 def _is_for_another_database(test: pytest.Function) -> bool:
@@ -96,3 +126,16 @@ def _is_for_another_database(test: pytest.Function) -> bool:
     if hasattr(test, "callspec"):
         names.update(test.callspec.id.lower().split("-"))
     return not names.isdisjoint(OTHER_DATABASES)
+
+
+def sample_of(tests: Sequence[pytest.Function]) -> list[pytest.Function]:
+    """Return the tests that are in the sample, in their original order. Every module contributes at least one."""
+    by_module: defaultdict[str, list[pytest.Function]] = defaultdict(list)
+    for test in tests:
+        by_module[_module_of(test.path)].append(test)
+    chosen: set[pytest.Function] = set()
+    for module, candidates in by_module.items():
+        count = len(candidates) if _matches(module, WHOLE_MODULES) else math.ceil(len(candidates) / SAMPLE_ONE_IN)
+        candidates.sort(key=lambda test: zlib.crc32(test.name.encode()))
+        chosen.update(candidates[:count])
+    return [test for test in tests if test in chosen]
