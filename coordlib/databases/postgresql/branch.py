@@ -68,6 +68,7 @@ If the application ends the transaction in SQL, its next statement begins anothe
 # caller supplies the last two, by putting `WAL_COLUMNS` or `NO_WAL_COLUMNS` in place of %s.
 _BRANCH_COLUMNS: Final = f"current_setting('{_BRANCH_SETTING}', true), pg_current_xact_id_if_assigned()::text, %s"
 # Takes each advisory lock of the session again at transaction level, and selects the isolation level and their count.
+# Reading pg_locks covers every way of writing a key, without parsing the application's SQL.
 # pg_locks shows a 64-bit key in two halves with objsubid 1, and a pair of 32-bit keys with objsubid 2.
 _KEEP_ADVISORY_LOCKS: Final = """SELECT current_setting('transaction_isolation'), count(CASE
     WHEN objsubid = 1 AND mode = 'ShareLock' THEN pg_advisory_xact_lock_shared(classid::int8 << 32 | objid::int8)
