@@ -6,8 +6,8 @@ packages. It consists of the modules in `QUICK_MODULES`, without their slow test
 databases and drivers, plus the `QUICK_TESTS`. It imports no other test module. If it skipped the tests whose packages
 are missing instead, what it covers would depend on what had been installed before.
 
-The sample has the `WHOLE_MODULES`, and a share of every other module. It is the same for every commit, so that a fault
-which it has missed does not fail an unrelated change later.
+The sample has the contract suite's tests in all cells that `--cells` selects, the `WHOLE_MODULES`, and a share of every
+other module. It does not vary between commits, so that a fault which it has missed does not fail an unrelated change.
 """
 
 from __future__ import annotations
@@ -79,9 +79,8 @@ OTHER_DATABASES = frozenset(
     ["asyncpg", "maria", "mariadb", "mariadb_server", "mysql", "mysql_server", "mysqldb", "psycopg2", "pymysql"]
 )
 
-# The sample has all tests of these modules: every feature, both ORMs, the three database servers, and the stored data.
+# The sample has all tests of these modules: both ORMs, the three database servers, and the stored data.
 WHOLE_MODULES = (
-    "contract/*",
     "integration/cli/test_releases.py",
     "integration/cli/test_stored_*.py",
     "integration/databases/test_async_sqlalchemy.py",
@@ -130,12 +129,14 @@ def _is_for_another_database(test: pytest.Function) -> bool:
 
 def sample_of(tests: Sequence[pytest.Function]) -> list[pytest.Function]:
     """Return the tests that are in the sample, in their original order. Every module contributes at least one."""
-    by_module: defaultdict[str, list[pytest.Function]] = defaultdict(list)
-    for test in tests:
-        by_module[_module_of(test.path)].append(test)
     chosen: set[pytest.Function] = set()
-    for module, candidates in by_module.items():
-        count = len(candidates) if _matches(module, WHOLE_MODULES) else math.ceil(len(candidates) / SAMPLE_ONE_IN)
+    others: defaultdict[Path, list[pytest.Function]] = defaultdict(list)
+    for test in tests:
+        if "cell" in test.fixturenames or _matches(_module_of(test.path), WHOLE_MODULES):
+            chosen.add(test)
+        else:
+            others[test.path].append(test)
+    for candidates in others.values():
         candidates.sort(key=lambda test: zlib.crc32(test.name.encode()))
-        chosen.update(candidates[:count])
+        chosen.update(candidates[: math.ceil(len(candidates) / SAMPLE_ONE_IN)])
     return [test for test in tests if test in chosen]
