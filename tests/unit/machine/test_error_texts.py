@@ -31,7 +31,8 @@ refused as overloaded (`Sessions.begin`). Members of two releases that word an e
 and so can a member that replays its log after an upgrade.
 
 - If you have changed a text, restore it, even if it is wrong. Improve the message in the client instead.
-- If a text belongs to a new command, add it to {PINNED.name}. It is frozen once it has been released.
+- A new command replies with a code and details, and the client writes the sentence. Add only that code and the names of
+  the details to {PINNED.name}.
 - If you have only moved a text or renamed a variable in it, update its line, and make sure that the reply is the same.
 - If a string can never be part of a command's reply, exempt it in {Path(__file__).name}.
 """
