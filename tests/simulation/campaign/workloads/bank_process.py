@@ -53,6 +53,7 @@ if TYPE_CHECKING:
 
 __all__ = ["MAP", "MAP_KEYS", "VAULTS", "VAULT_NAMES", "BankProcess", "Leg", "Settings", "Transfer"]
 
+CATCH_UP_MS: Final = 50
 MAP: Final = b"bank"
 MAP_KEYS: Final = tuple(b"m%d" % place for place in range(3))
 VAULTS: Final = b"vaults"
@@ -338,14 +339,16 @@ class BankProcess:
         Occasionally imitate `coordlib tx skip`, which an operator runs after restoring a backup.
 
         The command declares that commit decisions may have been lost. If an existing transaction has no recorded
-        decision, recovery can no longer assume that the transaction was aborted.
+        decision, recovery can no longer assume that the transaction was aborted. Transaction time is also moved
+        forward a little, as it is on a shard that lags behind.
         """
         bank = self.bank
         if self._time is None or bank.env.is_stopped or bank.operators.random() >= bank.skip_share:
             return
         now_ms, at, _ = self._time
-        body = Transactions.skip.encode(now_ms + self.clock() - at)
-        self._start(self._request_gen(RequestKind.COMMAND, body))
+        time_ms = now_ms + self.clock() - at
+        for body in (Transactions.catch_up.encode(time_ms + CATCH_UP_MS), Transactions.skip.encode(time_ms)):
+            self._start(self._request_gen(RequestKind.COMMAND, body))
 
     def _sweep(self) -> None:
         """Start a background cleanup of committed transactions that the cluster still lists as unfinished."""
