@@ -92,12 +92,14 @@ class Statement(NamedTuple):
             unknown function to a table's rows. It is rarely run for its side effects, unlike a *bare call* such as
             `SELECT f()` or `CALL p()`.
         is_only_set: True if it consists of nothing but PostgreSQL's SET and RESET, which read no rows.
+        savepoint: The result of `read_savepoint`.
     """
 
     impact: Impact
     settings: tuple[Assignment, ...] = ()
     is_table_query: bool = False
     is_only_set: bool = False
+    savepoint: tuple[str, str] | None = None
 
 
 PLAIN_READ: Final = Statement(Impact.READS)
@@ -206,7 +208,10 @@ def _scan(sql: str, dialect: Dialect) -> tuple[Statement, tuple[SetConfigCall, .
     reader = _ScriptReader(dialect)
     for tokens in split_statements(sql, dialect):
         reader.add(tokens)
-    return reader.statement, tuple(reader.set_configs)
+    statement = reader.statement
+    if Impact.SAVEPOINT in statement.impact:
+        statement = statement._replace(savepoint=read_savepoint(sql, dialect))
+    return statement, tuple(reader.set_configs)
 
 
 # The results of `_scan` are cached by text. Short and long texts have separate caches, so that each holds at most

@@ -27,6 +27,7 @@ from coordlib.frameworks import HookContext
 from coordlib.operations.request import Do
 from coordlib.sql.statements import Dialect, Statement
 from coordlib.txn.branches import Branch, Recoverable, Resource
+from coordlib.txn.savepoints import Savepoints
 
 __all__ = [
     "UNCOMMITTED",
@@ -168,6 +169,10 @@ class CurrentTransaction(Protocol):
 
     def has_committed_writes(self, database: DatabaseName) -> bool:
         """Return True if the application has provisionally committed a write to `database`."""
+
+    @property
+    def savepoints(self) -> Savepoints:
+        """The object to which the adapter reports its statements, savepoints and rollbacks."""
 
     @property
     def inner_blocks(self) -> Collection[object]:

@@ -45,6 +45,7 @@ __all__ = [
     "finish_all_gen",
     "finished_branches",
     "framework_branches",
+    "label_of",
     "labels_of",
     "needs_event_loop",
     "next_flush",
@@ -154,6 +155,11 @@ def framework_branches(participants: Sequence[Participant]) -> list[FrameworkBra
         for participant in participants
         if isinstance(participant, LocalParticipant) and isinstance(participant.branch, FrameworkBranch)
     ]
+
+
+def label_of(resource_name: str) -> str:
+    """Return the label of the participant that is a branch in the resource with this name."""
+    return f"resource {resource_name!r}"
 
 
 def labels_of(participants: Sequence[Participant]) -> str:
@@ -283,7 +289,7 @@ class LocalParticipant:
 
     @property
     def label(self) -> str:
-        return f"resource {self.branch.resource.name!r}"
+        return label_of(self.branch.resource.name)
 
     @property
     def databases_read(self) -> Sequence[str]:

@@ -50,6 +50,7 @@ from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import FOREVER_MS, Do, OpGen
 from coordlib.system import fork
 from coordlib.txn.aborts import TransactionFault
+from coordlib.txn.savepoints import Savepoints, Undo
 from coordlib.txn.transaction import StateChange, TransactionRecord
 from coordlib.txn.work import Work
 from coordlib.wire.messages import RequestKind
@@ -60,9 +61,6 @@ KEYS_IN_QUERY_MAX: Final = 256  # 1 MiB of the longest keys
 CONDITIONS_MAX: Final = Limits().tx_conditions_max
 RECHECKS_MAX: Final = 8  # up to this many reads, the snapshot advances by checking each of them again
 CHANGES_PER_READ_MAX: Final = 4  # a longer list of changes would cost more than sending the conditions
-
-SavedWrites = tuple[WriteSet, dict[tuple[bytes, int], None], dict[Part, Part]]
-"""A savepoint's copy of the writes to maps, the guards, and the writes to counters and streams."""
 
 
 def _keys_query(name: bytes, keys: Sequence[bytes]) -> Part:
@@ -100,7 +98,7 @@ class WriteBuffer:
         shard: The node of the shard that the transaction is bound to by its first read or write.
         refuse_use: If set, a function that rejects every read and write by raising an error. It is set once the
             transaction uses a database without two-phase commit, which cannot commit atomically with this buffer.
-        on_write: A function that is called before each change, once the transaction has a savepoint.
+        savepoints: The savepoints of the transaction, which are told of each change.
     """
 
     def __init__(
@@ -120,7 +118,7 @@ class WriteBuffer:
         self.expires_ms = self._work.expires_ms
         self.shard = node
         self.refuse_use: Callable[[], None] | None = None
-        self.on_write: Callable[[], None] | None = None
+        self.savepoints: Savepoints | None = None
         self._ticket = None if is_read_only else ticket
         if self._ticket is not None:
             self._ticket.may_wait = True  # the previous attempt may have called `forbid_queueing`
@@ -621,12 +619,12 @@ class WriteBuffer:
         return self._non_map_writes.get(question)
 
     def _prepare_write(self, guard: tuple[bytes, int] | None) -> None:
-        """Check that the transaction may write, report the change to `on_write`, and record the write's guard."""
+        """Check that the transaction may write, report the change to its savepoints, and record the write's guard."""
         self._check_usable()
         if self.is_read_only:
             raise self._refuse_write()
-        if self.on_write is not None:
-            self.on_write()
+        if self.savepoints is not None:
+            self.savepoints.before_change(self)
         if guard is not None:
             self._guards[guard] = None
 
@@ -634,8 +632,8 @@ class WriteBuffer:
         """Make the commit depend on a lock still being held. `guard` is the lock's name and fencing token."""
         with self.mutex:
             self._check_usable()
-            if self.on_write is not None:
-                self.on_write()
+            if self.savepoints is not None:
+                self.savepoints.before_change(self, is_safeguard=True)
             self._guards[guard] = None
 
     def _check_usable(self) -> None:
@@ -668,15 +666,20 @@ class WriteBuffer:
 
     # -- savepoints
 
-    def copy_writes(self) -> SavedWrites:
-        return self._writes.copy(), self._guards.copy(), self._non_map_writes.copy()
+    def save(self) -> Undo:
+        """Return a function that undoes the writes from now on. The commit still validates all reads."""
+        writes = self._writes.copy()
+        non_map_writes = self._non_map_writes.copy()
+        guards = self._guards.copy()
 
-    def restore_writes(self, copy: SavedWrites) -> None:
-        """Undo the writes made since `copy_writes` returned `copy`. The commit still validates all reads."""
-        with self.mutex:
-            self._writes, self._guards, self._non_map_writes = copy
-            if self.on_write is not None:
-                self.on_write()  # for the open savepoints of other tasks, this rollback is a change too
+        def undo(*, keeps_safeguards: bool) -> None:
+            with self.mutex:
+                self._writes = writes
+                self._non_map_writes = non_map_writes
+                if not keeps_safeguards:
+                    self._guards = guards
+
+        return undo
 
     # -- the end of the transaction
 

@@ -6,7 +6,6 @@ ends transactions is in `api.transactions`, and their reads and writes are in `a
 
 * `scope` decides which code is inside a transaction, and holds the state that this code shares. `lookup` finds
   the caller's transaction.
-* `savepoints` checks partial rollbacks.
 * `hooks` holds the functions to call when a transaction commits or aborts. `hook_registrar` adds them, together with
   the context variables that `variables` captures, and `hook_runner` calls them. `deferral` uses hooks to hold messages
   back until the commit.

@@ -25,6 +25,7 @@ from coordlib.sql.statements import Statement
 from coordlib.txn.advisory import RELEASED_EARLY
 from coordlib.txn.branches import Branch, Resource
 from coordlib.txn.orms import DatabaseName, InThread, Origin, OrmSessions
+from coordlib.txn.savepoints import Savepoints
 
 __all__ = ["AutoEnlister", "AutoEnlisterFinder"]
 
@@ -89,6 +90,10 @@ class AutoEnlister:
 
     def has_committed_writes(self, database: DatabaseName) -> bool:
         return self.scope.has_committed_writes(database)
+
+    @property
+    def savepoints(self) -> Savepoints:
+        return self.scope.savepoints
 
     @property
     def inner_blocks(self) -> Collection[object]:

@@ -21,6 +21,7 @@ from coordlib.errors import UsageError
 from coordlib.operations.request import OpGen
 from coordlib.txn.branches import Branch, Resource
 from coordlib.txn.orms import FrameworkBranch
+from coordlib.txn.participants import label_of
 
 __all__ = ["aenlist", "enlist"]
 
@@ -63,6 +64,7 @@ def _adopt_gen(scope: Scope, branch: object, using: object) -> OpGen[Branch[Any]
     yield from scope.node.component(Coordinator).ensure_gtid_gen(scope)
     if branch_of(scope, branch) is None:
         scope.work.enlist(branch)
+    scope.effects.note_driver(label_of(branch.resource.name))
     return branch
 
 
@@ -87,4 +89,5 @@ def _connection_of(scope: Scope, branch: Branch[Any]) -> object:
     """Return the connection or session that the application works with."""
     if isinstance(branch, FrameworkBranch):
         return branch.session_for(AutoEnlister(scope))
+    scope.effects.note_driver(label_of(branch.resource.name))
     return branch.connection

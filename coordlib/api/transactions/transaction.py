@@ -160,11 +160,14 @@ class _TransactionBase:
         """
         Return a context manager for a part of the transaction that may fail on its own.
 
-        If an exception leaves the `with` block, its changes to the replicated state and its hooks are discarded, and
-        the exception propagates. Databases and services are not affected, so use a database's own savepoints for SQL.
-        If a task outside of the block has written in the meantime, its work is undone too, and the transaction can no
-        longer commit. The same is true if the exception comes out of a nested transaction block, which may have used a
-        database.
+        If an exception leaves the `with` block, its changes to the replicated state, its hooks and its deferred tasks
+        are discarded, and the exception propagates. A nested `atomic()` or `begin_nested()` does the same, and also
+        undoes its own SQL.
+
+        The transaction can no longer commit if the block leaves anything behind: SQL that no such ORM block has rolled
+        back, a call that has written, or a nested transaction block that has failed. The same is true if a driver's
+        connection is enlisted, because coordlib does not see its statements, and if a task outside of the block has
+        written in the meantime, because its work is undone too.
         """
         scope = self._scope
         if scope.role is ScopeRole.SERVICE:

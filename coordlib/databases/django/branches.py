@@ -24,6 +24,7 @@ from coordlib.operations.request import Do
 from coordlib.sql.statements import PLAIN_READ, Impact, Statement
 from coordlib.txn.aborts import text_of_error
 from coordlib.txn.branches import BranchFailed, Vote
+from coordlib.txn.effects import Effect
 from coordlib.txn.orms import CurrentTransaction, DatabaseName, FrameworkBranch, Origin
 from coordlib.txn.refusals import as_refusal
 
@@ -68,6 +69,7 @@ class DjangoBranch(OrmBranch[AliasResource]):
         self._was_autocommit = connection.is_autocommit
         self._impact = Impact.NONE
         self._commits = ProvisionalCommits(connection)
+        self._hook_effects: dict[Origin | None, Effect] = {}
         self.settings = SettingsRecorder(connection, self._commits, is_callee=transaction.is_callee)
         connection.enter_branch_block(self._ensure_begun_in_database, self._capture_origin)
         connection.owner = self
@@ -94,14 +96,17 @@ class DjangoBranch(OrmBranch[AliasResource]):
         return self._transaction_at_begin
 
     def _capture_origin(self) -> Origin:
-        return self._transaction.capture_origin()
+        """Record the context of a hook that is being registered with Django, which knows only its own savepoints."""
+        origin = self._transaction.capture_origin()
+        self._hook_effects[origin] = self._transaction.savepoints.note_kept_elsewhere()
+        return origin
 
-    def before_statement(self, statement: Statement, sql: object) -> None:
+    def before_statement(self, statement: Statement) -> None:
         """Record the impact of a statement that is about to run in the branch."""
         if statement is not PLAIN_READ:
             self._note_impact(statement)
         if self._transaction_at_begin.is_callee:
-            self._commits.before(statement, sql, self._transaction)
+            self._commits.before(statement, self._transaction)
 
     def _note_impact(self, statement: Statement) -> None:
         if statement.impact & Impact.ENDS_TRANSACTION:
@@ -179,7 +184,9 @@ class DjangoBranch(OrmBranch[AliasResource]):
         connection.
         """
         for hook, origin in self._connection.take_hooks():
-            self._transaction.on_commit(hook, lambda call: sync_to_async(call)(), origin)
+            effect = self._hook_effects.pop(origin, None)
+            if effect is None or not effect.is_undone:
+                self._transaction.on_commit(hook, lambda call: sync_to_async(call)(), origin)
         self.settings.finish()
 
     def keep_advisory_locks(self) -> bool:
@@ -247,6 +254,8 @@ class SavepointBranch(FrameworkBranch):
 
     It is implemented as a savepoint, because the test case rolls everything back at the end anyway.
     """
+
+    resource: AliasResource
 
     def __init__(self, resource: AliasResource, connection: Connection, bqual: bytes) -> None:
         super().__init__(resource, bqual, connection.wrapper)

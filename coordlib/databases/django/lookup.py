@@ -28,11 +28,13 @@ from coordlib.databases.django.settings import configured_aliases
 from coordlib.databases.orm import watching_if_open
 from coordlib.databases.outside import OutsideConnection, beside_batch, refusal
 from coordlib.databases.pools import CONNECT_S
+from coordlib.databases.reporting import reporting
 from coordlib.databases.view_batches import running_batch
 from coordlib.frameworks import independent_aliases
 from coordlib.patches.thread_pools import current_job
 from coordlib.sql.settings import Assignment
 from coordlib.sql.statements import Dialect, Impact, Statement, describe
+from coordlib.txn.participants import label_of
 
 # isort: split
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -168,11 +170,13 @@ def _guard(find_any_transaction: FindTransaction, connection: Connection, sql: o
         if connection.is_in_atomic_request and not is_harmless(connection, _describe(connection, sql)):
             connection.request_has_changes = True
         return _guard_outside(find_any_transaction, connection, sql)
-    if isinstance(connection.owner, DjangoBranch):
-        connection.owner.before_statement(_describe(connection, sql), sql)
-    elif isinstance(connection.owner, SavepointBranch):
-        connection.owner.before_statement(_describe(connection, sql))
-    return nullcontext()
+    branch = connection.owner
+    assert isinstance(branch, DjangoBranch | SavepointBranch)
+    statement = _describe(connection, sql)
+    branch.before_statement(statement)
+    transaction = branch.resource.find_transaction()
+    assert transaction is not None  # otherwise `_connection_for` would have raised
+    return reporting(transaction.savepoints, connection, label_of(branch.resource.name), statement)
 
 
 def _guard_outside(

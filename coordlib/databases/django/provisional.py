@@ -19,8 +19,7 @@ from typing import Final
 from coordlib.databases.django.internals import Connection
 from coordlib.databases.postgresql.connection import TransactionStatus
 from coordlib.databases.postgresql.local_settings import SettingChanges, current_values_sql, has_deferred_triggers_sql
-from coordlib.sql.lexer import text_of
-from coordlib.sql.statements import Dialect, Impact, Statement, read_savepoint
+from coordlib.sql.statements import Impact, Statement
 from coordlib.txn.orms import CurrentTransaction
 
 __all__ = ["ProvisionalCommits"]
@@ -60,12 +59,12 @@ class ProvisionalCommits:
             return self._changes
         return self._changes | block.changes
 
-    def before(self, statement: Statement, sql: object, transaction: CurrentTransaction) -> None:
+    def before(self, statement: Statement, transaction: CurrentTransaction) -> None:
         """Settle a block that has ended, and record `statement`. Refuse it if it could run with the wrong settings."""
         if self._block is not None and not self._block.is_open():
             if Impact.UNDOES in statement.impact:  # Django is rolling the block back, together with its settings
                 self._block = None
-            elif not _is_release(statement, sql):
+            elif not _is_release(statement):
                 if self._block.settings.is_uncertain:
                     raise transaction.refuse("unsupported", _UNKNOWN_SETTINGS)
                 self._commit(self._block)
@@ -140,9 +139,6 @@ class ProvisionalCommits:
             return list(cursor.fetchone())
 
 
-def _is_release(statement: Statement, sql: object) -> bool:
+def _is_release(statement: Statement) -> bool:
     """Return True for the RELEASE SAVEPOINT with which Django ends a block."""
-    if Impact.SAVEPOINT not in statement.impact:
-        return False
-    savepoint = read_savepoint(text_of(sql), Dialect.OTHER)
-    return savepoint is not None and savepoint[0] == "release"
+    return statement.savepoint is not None and statement.savepoint[0] == "release"

@@ -83,6 +83,9 @@ SESSION_EXECUTE: Final = _on_session(
 )
 SESSION_GET: Final = _on_session("Session._get_impl", reason="Does the same before `get()` returns a cached object.")
 SESSION_MERGE: Final = _on_session("Session._merge", reason="Does the same before `merge()`.")
+SESSION_DELETE: Final = _on_session(
+    "Session.delete", reason="Records a deletion as the session's write, which a rollback would lose. It has no event."
+)
 SESSION_ROLLBACK: Final = _on_session(
     "Session.rollback", reason="Keeps one request from discarding the work of another."
 )

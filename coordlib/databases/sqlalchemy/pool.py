@@ -26,6 +26,7 @@ from typing import Any, Final, NamedTuple, Protocol, Self
 from coordlib.databases.connection_limit import ExtraConnections
 from coordlib.databases.cursors import STATEMENT_METHODS, GuardedCursor
 from coordlib.databases.outside import OutsideConnection, beside_batch, note_statement, refusal
+from coordlib.databases.reporting import is_duplicate_key, reporting
 from coordlib.databases.sqlalchemy import internals
 from coordlib.databases.sqlalchemy.borrowers import UNFINISHED, Borrower
 from coordlib.databases.sqlalchemy.sharing import SharedConnection
@@ -36,6 +37,7 @@ from coordlib.sql.settings import UNKNOWN_SETTING
 from coordlib.sql.statements import DRIVER_ACCESS, Dialect, Impact, Statement
 from coordlib.txn.aborts import quote_error
 from coordlib.txn.orms import CurrentTransaction
+from coordlib.txn.participants import label_of
 
 # isort: split
 from sqlalchemy.engine import Connection, Engine
@@ -85,10 +87,11 @@ def checkout_of(connection: Connection) -> Checkout | None:
 
 
 class _Membership(NamedTuple):
-    """The transaction that a checkout has joined, and the connection of its branch."""
+    """The transaction that a checkout has joined, and the connection and the label of its branch."""
 
     transaction: CurrentTransaction
     shared: SharedConnection
+    label: str
 
 
 class _State(Enum):
@@ -278,7 +281,7 @@ class Checkout:
             transaction.check_open()
             check_out = partial(self._check_out_in_time, transaction, resource)
             needs_listeners = shared.admit(self._borrower, check_out, transaction.refuse)
-            membership = _Membership(transaction, shared)
+            membership = _Membership(transaction, shared, label_of(resource.name))
             self._state = _State.SHARED
             self._membership = membership
         # The application may set up each connection in a listener for the pool's `checkout` event, for example to
@@ -423,7 +426,7 @@ class Checkout:
                 self.note(statement.impact)
                 yield
             return
-        transaction, shared = self._membership
+        transaction, shared, label = self._membership
         with shared.lock():
             transaction.check_open()
             # This refuses the statement if the transaction has written to the same database through another engine.
@@ -444,7 +447,8 @@ class Checkout:
             if statement.impact & Impact.ANY_ADVISORY:
                 transaction.before_lock_statement(statement, shared)
             try:
-                yield
+                with reporting(transaction.savepoints, self._borrower, label, statement):
+                    yield
             except Exception as error:
                 shared.note_error(error)
                 raise
@@ -588,15 +592,24 @@ class Checkout:
     @staticmethod
     def _end_turn(membership: _Membership, borrower: Borrower, *, is_commit: bool) -> None:
         """Commit or roll back provisionally on the shared connection."""
-        transaction, shared = membership
+        transaction, shared, _ = membership
+        effects = transaction.savepoints.effects
         with shared.lock():
             transaction.check_open()
             try:
                 if is_commit:
                     shared.commit(borrower)
+                    effects.commit(borrower)
                 else:
+                    if effects.has_only_called_functions(borrower) and shared.has_evidence_of_writes(borrower):
+                        effects.note_function_wrote(borrower)
                     shared.rollback(borrower)
+            except Exception as error:
+                effects.note_failed_commit(borrower, is_duplicate=is_duplicate_key(error))
+                raise
             finally:
+                effects.roll_back(borrower)  # a commit that has failed has rolled back too
+                transaction.savepoints.release_all(borrower)
                 borrower.impact = Impact.NONE
                 borrower.apparent = None  # the record of the database transaction that has just ended
             if borrower.history & Impact.UNOBSERVED and shared.failure is None and not borrower.is_enlisted:

@@ -17,6 +17,7 @@ from coordlib.databases.sqlalchemy import catalogue, internals
 from coordlib.databases.sqlalchemy.enlisted import EnlistedSession
 from coordlib.databases.sqlalchemy.ownership import SessionOwnership, UsedSessions
 from coordlib.databases.sqlalchemy.pool import IN_USE
+from coordlib.databases.sqlalchemy.rollbacks import RollbackReporter
 from coordlib.databases.sqlalchemy.session_state import engines_in_use
 from coordlib.txn.orms import CurrentTransaction
 
@@ -46,6 +47,7 @@ class _SessionWatcher:
     def __init__(self, find_transaction: Callable[[], CurrentTransaction | None], peek: Callable[[], object]) -> None:
         self._find_transaction = find_transaction
         self._peek = peek
+        self.rollbacks = RollbackReporter(find_transaction)
 
     def _report(self, session: Session, use: Callable[..., None], *arguments: object) -> CurrentTransaction | None:
         """
@@ -91,13 +93,29 @@ class _SessionWatcher:
 
         return report_and_roll_back
 
+    def wrap_close(self, method: Callable[..., None]) -> Callable[..., None]:
+        def report_and_close(session: Session, /, *arguments: Any, **options: Any) -> None:
+            if self._peek() is not None or "_coordlib" in session.__dict__:
+                self._report(session, SessionOwnership.before_close)
+                self.rollbacks.before_close(session)
+            method(session, *arguments, **options)
+
+        return report_and_close
+
+    def wrap_delete(self, method: Callable[..., None]) -> Callable[..., None]:
+        def delete_and_report(session: Session, /, *arguments: Any, **options: Any) -> None:
+            method(session, *arguments, **options)
+            self.rollbacks.note_change(session)
+
+        return delete_and_report
+
     def wrap_change(self, method: Callable[..., None]) -> Callable[..., None]:
         """Wrap the method that SQLAlchemy calls when an attribute of a mapped object is changed."""
 
         def report_and_change(state: InstanceState[Any], /, *arguments: Any, **options: Any) -> None:
             session = state.session if state.session_id else None
-            if session is not None:
-                self._report(session, SessionOwnership.before_change, state)
+            if session is not None and self._report(session, SessionOwnership.before_change, state) is not None:
+                self.rollbacks.note_change(session)
             method(state, *arguments, **options)
 
         return report_and_change
@@ -106,6 +124,7 @@ class _SessionWatcher:
         transaction = self._report(session, SessionOwnership.claim)
         if transaction is not None:
             UsedSessions.of(transaction).note_flush(session)
+            self.rollbacks.note_flush(session)
 
     def before_commit(self, session: Session) -> None:
         """Report the commit, and refuse it if `after_commit` listeners would run before the real one."""
@@ -136,14 +155,19 @@ def watch_sessions(
         (catalogue.SESSION_EXECUTE, SessionOwnership.before_read),
         (catalogue.SESSION_GET, SessionOwnership.before_read),
         (catalogue.SESSION_MERGE, SessionOwnership.before_read),
-        (catalogue.SESSION_CLOSE, SessionOwnership.before_close),
     ):
         patch.install(partial(watcher.wrap_method, use))
+    catalogue.SESSION_CLOSE.install(watcher.wrap_close)
+    catalogue.SESSION_DELETE.install(watcher.wrap_delete)
     catalogue.SESSION_ROLLBACK.install(watcher.wrap_rollback)
     catalogue.SESSION_CHANGE.install(watcher.wrap_change)
     listeners: dict[str, Callable[..., None]] = {
         "after_flush": watcher.after_flush,
         "before_commit": watcher.before_commit,
+        "transient_to_pending": watcher.rollbacks.note_change,
+        "after_transaction_create": watcher.rollbacks.after_transaction_create,
+        "after_transaction_end": watcher.rollbacks.after_transaction_end,
+        "after_rollback": watcher.rollbacks.after_rollback,
     }
     for name, listener in listeners.items():
         event.listen(Session, name, listener, insert=True)  # ahead of the application's own listeners

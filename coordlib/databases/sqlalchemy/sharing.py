@@ -635,6 +635,17 @@ class SharedConnection:
             return True  # assume the worst, because the server may not answer after a failed statement
         return self._savepoint.has_new_writes()
 
+    def has_evidence_of_writes(self, borrower: Borrower) -> bool:
+        """Return True if the server confirms that the stored functions of the borrower's turn have written."""
+        # Only PostgreSQL can tell, and it counts a row lock as a write.
+        can_tell = self._engine.dialect.name == "postgresql" and Impact.LOCKS_ROWS not in borrower.impact
+        if not can_tell or self._holder is not borrower or self._statement_error or self.failure:
+            return False
+        try:
+            return self._savepoint.has_new_writes()
+        except Exception:
+            return False  # the rollback that follows either repairs the connection or fails the branch
+
     def _may_lose_commit(self, holder: Borrower) -> bool:
         """Return True if a rollback could undo writes that the driver would have committed outside a transaction."""
         apparent = holder.apparent

@@ -14,6 +14,8 @@ from coordlib.databases.sqlalchemy.pool import Checkout
 from coordlib.databases.sqlalchemy.registered import RegisteredEngine
 from coordlib.databases.sqlalchemy.sharing import SharedConnection
 from coordlib.errors import UsageError
+from coordlib.txn.effects import Effects
+from coordlib.txn.savepoints import Savepoints
 from coordlib.sql.statements import Impact, Statement
 
 
@@ -72,6 +74,7 @@ class ManualTransaction:
         self.written_databases: dict[object, object] = {}
         self.refusals: list[object] = []
         self.used_sessions: Any = None
+        self.savepoints = Savepoints(Effects(lambda: None), self.refusals.append, lambda: True)
 
     def check_open(self) -> None:
         if not self.is_open:

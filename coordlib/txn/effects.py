@@ -1,0 +1,332 @@
+"""
+The rule that keeps a transaction from committing half of a piece of work after a partial rollback.
+
+An application may roll back some of its SQL, handle the error, and let the transaction commit. The other participants
+know nothing of that, so a charge could commit without its order. `Effects` therefore lists everything that one scope of
+a transaction has done, in order. An *effect* is a write to a database, a call that may have written, or *buffered*
+work, which is a write to the replicated state, a hook or a deferred message.
+
+Invariant: the transaction commits only if all of these hold.
+
+1. Everything in a savepoint that was rolled back has been undone. A savepoint undoes its buffered work (see
+   `savepoints`), and the SQL of its own connection.
+2. Nothing is left of what others did between a session's first write and its rollback. If the session's last statement
+   has failed, what follows that statement is the handling of the error, and may stay. A session undoes no buffered
+   work, because the application has not marked where the work begins, and may go on to repeat only its SQL.
+3. If all writes to a database were rolled back, nothing is left from before the last of them. The exception is a single
+   duplicate key that is followed by a read, which is how get-or-create loses a race.
+
+The rules are checked at the end, because nested savepoints roll back one after another. They cannot tell a retried
+insert from an audit row that replaces a failed order, so an effect from before both is allowed to commit.
+
+This module does no I/O.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import Final, NamedTuple
+from weakref import WeakKeyDictionary
+
+from coordlib.sql.statements import Impact, Statement
+
+__all__ = ["Effect", "Effects", "Leftover"]
+
+_BUFFERED: Final = "a map, a counter, a stream, a task or a hook"
+
+_IN_SAVEPOINT: Final = (
+    "a savepoint was rolled back, but could not undo the work of {source} in it. Let the error leave the transaction, "
+    "or do that work after the block. Only `with atomic():` and `with session.begin_nested():` undo an ORM's SQL"
+)
+_IN_SESSION: Final = (
+    "a session rolled back its writes to {database}, but not the work of {source} that followed them. Let the error "
+    "leave the transaction, put only the SQL that may fail in `with session.begin_nested():`, or put each attempt "
+    "with its events and hooks in `with tx.savepoint():`"
+)
+_ON_DRIVER: Final = (
+    "a rollback could not undo what may have run on the driver's connection to {source}. Let the error leave the "
+    "transaction, call enlist() after the work that may fail, or use only the driver's own savepoints, as in "
+    "`with connection.transaction():`"
+)
+_BEFORE_LOSS: Final = (
+    "all writes to {database} were rolled back, so the earlier work of {source} cannot commit. Let the error leave "
+    "the transaction, or do that work after those writes or in `with coordlib.independent():`. To skip a row that "
+    "exists, use get_or_create() or INSERT ... ON CONFLICT DO NOTHING"
+)
+
+
+class _Kind(Enum):
+    BUFFERED = auto()
+    CALL = auto()
+    DRIVER = auto()  # the application has obtained a driver's connection, whose statements coordlib does not see
+    WRITE = auto()  # a statement that has written, or has tried to
+    FUNCTION = auto()  # a statement that may have written, but often only selects a tenant
+
+
+@dataclass(slots=True, eq=False)
+class Effect:
+    """
+    One statement or call, or a run of buffered work.
+
+    Attributes:
+        source: The label of its participant.
+        position: Its index in the list of effects.
+        start: Like `position`, but for a flush it is the index of the first change that the flush has sent.
+    """
+
+    kind: _Kind
+    source: str
+    position: int
+    start: int
+    is_undone: bool = False
+    is_duplicate: bool = False  # it has failed because its row exists
+
+
+class Leftover(NamedTuple):
+    """Work of the participant `source` that must not commit, for the reason `why`."""
+
+    source: str
+    why: str
+
+
+class _Rollback(NamedTuple):
+    positions: range
+    databases: Collection[str]  # those of a session, or none for a savepoint
+
+
+@dataclass(slots=True)
+class _Connection:
+    """What an ORM's connection has done since its last commit or rollback."""
+
+    effects: list[Effect] = field(default_factory=list)
+    failed_at: int | None = None  # the position after its latest statement, if that has failed
+
+
+class Effects:
+    """
+    The effects and rollbacks of one scope of a transaction. Any thread may use this object.
+
+    In its methods, a `database` or `source` is the label of a participant. A `connection` is any object that stands for
+    a series of statements that commit or roll back together.
+
+    Args:
+        on_effect: Called for each effect and each change in a session, in the context of the code that causes it.
+    """
+
+    def __init__(self, on_effect: Callable[[], None]) -> None:
+        self._on_effect = on_effect
+        self._lock = threading.RLock()
+        # A session's change has None here until it is flushed, and then the effect of the flush.
+        self._effects: list[Effect | None] = []
+        self._last_mark = 0
+        self._rollbacks: list[_Rollback] = []
+        self._connections: defaultdict[object, _Connection] = defaultdict(_Connection)
+        self._unflushed: WeakKeyDictionary[object, list[int]] = WeakKeyDictionary()  # the positions, by session
+        self._losses: list[Effect] = []  # the writes that were rolled back, apart from those of a get-or-create
+        self._duplicates: dict[str, Effect] = {}  # by database, a loss that the next read shows to be a get-or-create
+
+    def mark(self) -> int:
+        """Return the position of the next effect."""
+        with self._lock:
+            self._last_mark = len(self._effects)
+            return self._last_mark
+
+    def _add(self, kind: _Kind, source: str) -> Effect:
+        position = len(self._effects)
+        effect = Effect(kind, source, position, start=position)
+        self._effects.append(effect)
+        return effect
+
+    def _is_latest(self, position: int) -> bool:
+        """Return True if neither an effect nor a mark has followed `position`, so that more work can share it."""
+        return self._last_mark <= position == len(self._effects) - 1
+
+    # -- participants other than ORMs
+
+    def note_buffered(self) -> Effect:
+        self._on_effect()
+        with self._lock:
+            latest = self._effects[-1] if self._effects else None
+            if latest is not None and latest.kind is _Kind.BUFFERED and self._is_latest(latest.position):
+                return latest
+            return self._add(_Kind.BUFFERED, _BUFFERED)
+
+    def note_call(self, source: str) -> None:
+        self._on_effect()
+        with self._lock:
+            self._add(_Kind.CALL, source)
+
+    def note_driver(self, source: str) -> None:
+        """Record that the application has a driver's connection, and so may write to it at any time from now on."""
+        self._on_effect()
+        with self._lock:
+            self._add(_Kind.DRIVER, source)
+
+    # -- an ORM's statements
+
+    def note_statement(self, connection: object, database: str, statement: Statement) -> Effect | None:
+        """Record a statement that is about to run, and return its effect unless it only reads."""
+        may_write = statement.impact & Impact.CHANGES and not statement.is_table_query
+        is_write = Impact.WRITES in statement.impact
+        if may_write or is_write:
+            self._on_effect()
+        with self._lock:
+            record = self._connections[connection]
+            record.failed_at = None
+            if may_write or is_write:
+                effect = self._add(_Kind.WRITE if is_write else _Kind.FUNCTION, database)
+                record.effects.append(effect)
+                return effect
+            if database in self._duplicates and statement.savepoint is None and not statement.settings:
+                self._losses.remove(self._duplicates.pop(database))
+            return None
+
+    def note_failure(self, connection: object, effect: Effect | None, *, is_duplicate: bool) -> None:
+        """Record that a statement has failed. `effect` is what `note_statement` has returned for it."""
+        with self._lock:
+            self._connections[connection].failed_at = self.mark()
+            if effect is not None:
+                effect.kind = _Kind.WRITE  # a function that only selects a tenant does not fail
+                effect.is_duplicate = is_duplicate
+
+    def note_failed_commit(self, connection: object, *, is_duplicate: bool) -> None:
+        """Record that a deferred constraint has failed, which counts as a failure of the last write."""
+        with self._lock:
+            record = self._connections[connection]
+            if record.effects and record.failed_at is None:
+                record.effects[-1].is_duplicate = is_duplicate
+
+    def has_only_called_functions(self, connection: object) -> bool:
+        """Return True if the database has to be asked whether a rollback of `connection` would leave half."""
+        with self._lock:
+            own = self._connections[connection].effects
+            return 0 < len(own) < len(self._effects) and all(effect.kind is _Kind.FUNCTION for effect in own)
+
+    def note_function_wrote(self, connection: object) -> None:
+        with self._lock:
+            for effect in self._connections[connection].effects:
+                effect.kind = _Kind.WRITE
+
+    def commit(self, connection: object) -> None:
+        with self._lock:
+            self._connections.pop(connection, None)
+
+    def roll_back(self, connection: object) -> None:
+        """Record the rollback of everything that `connection` has not committed."""
+        with self._lock:
+            record = self._connections.pop(connection, None)
+            if record is None:
+                return
+            if writes := self._undo(record.effects):
+                start = min(write.start for write in writes)
+                stop = self.mark() if record.failed_at is None else record.failed_at
+                self._rollbacks.append(_Rollback(range(start, stop), [writes[0].source]))
+
+    def roll_back_to(self, start: int, connection: object) -> None:
+        """Record the rollback of a savepoint from the mark `start`, which has undone any SQL of `connection`."""
+        with self._lock:
+            self._rollbacks.append(_Rollback(range(start, self.mark()), databases=()))
+            for effect in self._effects[start:]:
+                if effect is not None and effect.kind is _Kind.BUFFERED:
+                    effect.is_undone = True
+            own = self._connections[connection].effects
+            undone = []
+            while own and own[-1].position >= start:
+                undone.append(own.pop())
+            self._undo(undone)
+
+    def _undo(self, effects: list[Effect]) -> list[Effect]:
+        """Record that one connection's `effects` are gone, and return the writes among them."""
+        for effect in effects:
+            effect.is_undone = True
+        writes = [effect for effect in effects if effect.kind is _Kind.WRITE]
+        self._losses += writes
+        if _is_lone_duplicate(writes):
+            self._duplicates[writes[0].source] = writes[0]
+        return writes
+
+    # -- the changes that a session has in memory
+
+    def note_change(self, session: object) -> None:
+        self._on_effect()
+        with self._lock:
+            positions = self._unflushed.setdefault(session, [])
+            if not (positions and self._is_latest(positions[-1])):
+                positions.append(len(self._effects))
+                self._effects.append(None)
+
+    def has_changes(self, session: object) -> bool:
+        return session in self._unflushed
+
+    def note_flush(self, session: object, databases: Collection[str]) -> None:
+        """Make the session's changes share the fate of the write that has just sent them to one of `databases`."""
+        with self._lock:
+            positions = self._unflushed.pop(session, None)
+            write = self._last_write(databases, since=positions[0]) if positions else None
+            if positions and write is not None:
+                write.start = min(write.start, positions[0])
+                for position in positions:
+                    self._effects[position] = write
+
+    def discard_changes(self, session: object, databases: Collection[str]) -> None:
+        """Record that the session's changes to `databases` are rolled back without a successful flush."""
+        with self._lock:
+            positions = self._unflushed.pop(session, None)
+            if not (positions and databases):
+                return
+            for database in databases:
+                if self._last_write([database], since=positions[0]) is None:  # otherwise a flush has failed
+                    self._undo([self._add(_Kind.WRITE, database)])
+            self._rollbacks.append(_Rollback(range(positions[0], self.mark()), databases))
+
+    def _last_write(self, databases: Collection[str], since: int) -> Effect | None:
+        for effect in reversed(self._effects[since:]):
+            if effect is not None and effect.kind is _Kind.WRITE and effect.source in databases:
+                return effect
+        return None
+
+    # -- the rules
+
+    def find_leftovers(self) -> list[Leftover]:
+        """Return the work that the rollbacks have left behind, which is half of something."""
+        with self._lock:
+            if not self._rollbacks:
+                return []
+            return list(dict.fromkeys([*self._left_in_rollbacks(), *self._left_before_losses()]))
+
+    def _left_in_rollbacks(self) -> Iterator[Leftover]:
+        drivers = [effect for effect in self._surviving() if effect.kind is _Kind.DRIVER]
+        for positions, databases in self._rollbacks:
+            effects = list(dict.fromkeys(filter(None, self._effects[positions.start : positions.stop])))
+            if not _is_lone_duplicate(effects):
+                for driver in drivers:
+                    if driver.position < positions.stop:
+                        yield Leftover(driver.source, _ON_DRIVER.format(source=driver.source))
+            message = _IN_SESSION if databases else _IN_SAVEPOINT
+            for effect in effects:
+                if not effect.is_undone and effect.source not in databases:
+                    why = message.format(source=effect.source, database=" and ".join(sorted(databases)))
+                    yield Leftover(effect.source, why)
+
+    def _left_before_losses(self) -> Iterator[Leftover]:
+        survivors = self._surviving()
+        last_losses = {loss.source: loss.position for loss in sorted(self._losses, key=lambda loss: loss.position)}
+        for database, position in last_losses.items():
+            own = [effect for effect in survivors if effect.source == database]
+            # A stored function that follows the loss may have repeated the write.
+            if any(effect.kind is _Kind.WRITE or effect.position > position for effect in own):
+                continue
+            for effect in survivors:
+                if effect.start < position and effect.source != database:
+                    yield Leftover(effect.source, _BEFORE_LOSS.format(source=effect.source, database=database))
+
+    def _surviving(self) -> list[Effect]:
+        return [effect for effect in self._effects if effect is not None and not effect.is_undone]
+
+
+def _is_lone_duplicate(effects: list[Effect]) -> bool:
+    return len(effects) == 1 and effects[0].is_duplicate
