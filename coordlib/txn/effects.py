@@ -74,8 +74,8 @@ class Effect:
 
     Attributes:
         source: The label of its participant.
-        position: Its index in the list of effects.
-        start: Like `position`, but for a flush it is the index of the first change that the flush has sent.
+        position: Its place in the order of effects.
+        start: Like `position`, but for a flush it is the place of the first change that the flush has sent.
     """
 
     kind: _Kind
@@ -106,6 +106,14 @@ class _Connection:
     failed_at: int | None = None  # the position after its latest statement, if that has failed
 
 
+@dataclass(slots=True)
+class _Changes:
+    """The changes that a session has in memory."""
+
+    positions: list[int] = field(default_factory=list)
+    flush_start: int | None = None  # the position at which their flush has begun
+
+
 class Effects:
     """
     The effects and rollbacks of one scope of a transaction. Any thread may use this object.
@@ -120,12 +128,12 @@ class Effects:
     def __init__(self, on_effect: Callable[[], None]) -> None:
         self._on_effect = on_effect
         self._lock = threading.RLock()
-        # A session's change has None here until it is flushed, and then the effect of the flush.
+        # A session's change has None here, until `after_flush` moves the write that has sent it to its place.
         self._effects: list[Effect | None] = []
         self._last_mark = 0
         self._rollbacks: list[_Rollback] = []
         self._connections: defaultdict[object, _Connection] = defaultdict(_Connection)
-        self._unflushed: WeakKeyDictionary[object, list[int]] = WeakKeyDictionary()  # the positions, by session
+        self._unflushed: WeakKeyDictionary[object, _Changes] = WeakKeyDictionary()  # by session
         self._losses: list[Effect] = []  # the writes that were rolled back, apart from those of a get-or-create
         self._duplicates: dict[str, Effect] = {}  # by database, a loss that the next read shows to be a get-or-create
 
@@ -254,7 +262,7 @@ class Effects:
     def note_change(self, session: object) -> None:
         self._on_effect()
         with self._lock:
-            positions = self._unflushed.setdefault(session, [])
+            positions = self._unflushed.setdefault(session, _Changes()).positions
             if not (positions and self._is_latest(positions[-1])):
                 positions.append(len(self._effects))
                 self._effects.append(None)
@@ -262,32 +270,44 @@ class Effects:
     def has_changes(self, session: object) -> bool:
         return session in self._unflushed
 
-    def note_flush(self, session: object, databases: Collection[str]) -> None:
-        """Make the session's changes share the fate of the write that has just sent them to one of `databases`."""
+    def before_flush(self, session: object) -> None:
         with self._lock:
-            positions = self._unflushed.pop(session, None)
-            write = self._last_write(databases, since=positions[0]) if positions else None
-            if positions and write is not None:
-                write.start = min(write.start, positions[0])
-                for position in positions:
-                    self._effects[position] = write
+            if (changes := self._unflushed.get(session)) is not None:
+                changes.flush_start = self.mark()
+
+    def after_flush(self, session: object, databases: Collection[str]) -> None:
+        """Count a flush to one of `databases` as having happened at the changes, because any query may cause it."""
+        with self._lock:
+            changes = self._unflushed.pop(session, None)
+            if changes is None:
+                return
+            writes = self._writes_of_flush(changes, databases)
+            if not writes:
+                return
+            last = writes[-1]  # it stands for the others in its database, which share its fate
+            for write in writes:
+                if write.source == last.source:
+                    self._effects[write.position] = None
+            last.start = changes.positions[0]
+            for position in changes.positions:
+                self._effects[position] = last
 
     def discard_changes(self, session: object, databases: Collection[str]) -> None:
         """Record that the session's changes to `databases` are rolled back without a successful flush."""
         with self._lock:
-            positions = self._unflushed.pop(session, None)
-            if not (positions and databases):
+            changes = self._unflushed.pop(session, None)
+            if changes is None or not databases:
                 return
             for database in databases:
-                if self._last_write([database], since=positions[0]) is None:  # otherwise a flush has failed
+                if not self._writes_of_flush(changes, [database]):  # otherwise those count as the loss
                     self._undo([self._add(_Kind.WRITE, database)])
-            self._rollbacks.append(_Rollback(range(positions[0], self.mark()), databases))
+            self._rollbacks.append(_Rollback(range(changes.positions[0], self.mark()), databases))
 
-    def _last_write(self, databases: Collection[str], since: int) -> Effect | None:
-        for effect in reversed(self._effects[since:]):
-            if effect is not None and effect.kind is _Kind.WRITE and effect.source in databases:
-                return effect
-        return None
+    def _writes_of_flush(self, changes: _Changes, databases: Collection[str]) -> list[Effect]:
+        if changes.flush_start is None:
+            return []
+        effects = filter(None, self._effects[changes.flush_start :])
+        return [effect for effect in effects if effect.kind is _Kind.WRITE and effect.source in databases]
 
     # -- the rules
 

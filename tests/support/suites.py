@@ -40,6 +40,7 @@ QUICK_MODULES = (
     "integration/cli/test_tx.py",
     "integration/databases/test_django.py",
     "integration/databases/test_django_row_locks.py",
+    "integration/databases/test_partial_rollbacks.py",
     "integration/databases/test_postgresql.py",
     "integration/databases/test_shared_sessions.py",
     "integration/databases/test_sqlalchemy.py",

@@ -31,9 +31,13 @@ class RollbackReporter:
         if (transaction := self._find_transaction()) is not None:
             transaction.savepoints.effects.note_change(session)
 
-    def note_flush(self, session: Session) -> None:
+    def before_flush(self, session: Session, *_: object) -> None:
         if (transaction := self._find_transaction()) is not None:
-            transaction.savepoints.effects.note_flush(session, _labels(connected_engines(session), transaction))
+            transaction.savepoints.effects.before_flush(session)
+
+    def after_flush(self, session: Session) -> None:
+        if (transaction := self._find_transaction()) is not None:
+            transaction.savepoints.effects.after_flush(session, _labels(connected_engines(session), transaction))
 
     def after_transaction_create(self, _: Session, block: SessionTransaction) -> None:
         if block.nested and (transaction := self._find_transaction()) is not None:

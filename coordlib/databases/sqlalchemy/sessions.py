@@ -124,7 +124,7 @@ class _SessionWatcher:
         transaction = self._report(session, SessionOwnership.claim)
         if transaction is not None:
             UsedSessions.of(transaction).note_flush(session)
-            self.rollbacks.note_flush(session)
+            self.rollbacks.after_flush(session)
 
     def before_commit(self, session: Session) -> None:
         """Report the commit, and refuse it if `after_commit` listeners would run before the real one."""
@@ -165,6 +165,7 @@ def watch_sessions(
         "after_flush": watcher.after_flush,
         "before_commit": watcher.before_commit,
         "transient_to_pending": watcher.rollbacks.note_change,
+        "before_flush": watcher.rollbacks.before_flush,
         "after_transaction_create": watcher.rollbacks.after_transaction_create,
         "after_transaction_end": watcher.rollbacks.after_transaction_end,
         "after_rollback": watcher.rollbacks.after_rollback,

@@ -4,14 +4,19 @@ Check that coordlib transactions do not change the behaviour of randomly generat
 Each handler runs both with and without coordlib, and must produce the same reads, errors, events and rows. coordlib may
 refuse a handler instead, but must then commit nothing.
 
+A second kind of handler also uses other participants, and rolls back parts of its work. A model judges what it commits.
+
 With asynchronous drivers, the handlers run in a greenlet, as they would under `AsyncSession`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
+from contextvars import Context
+from functools import partial
 from typing import Any
 
 import pytest
@@ -26,6 +31,8 @@ from sqlalchemy.util import greenlet_spawn
 import coordlib
 from coordlib.databases import AsyncSQLAlchemy, SQLAlchemy
 from tests.support.databases import AnyDatabase, sql
+from tests.support.programs import until
+from tests.support.random_rollbacks import Block, Declined, Model, Turn, handlers
 
 Steps = list[tuple[int, str]]
 """A handler, as pairs of a session's number and the name of an action."""
@@ -96,6 +103,71 @@ def handle(engine: Engine, steps: Steps) -> list[object]:
     return trace
 
 
+class PartlyFailingHandler:
+    """One run of a handler from `random_rollbacks`. Each action leaves its number wherever it writes."""
+
+    def __init__(self, cluster: coordlib.Cluster, engine: Engine, name: str) -> None:
+        self._cluster = cluster
+        self._session = Session(engine)
+        self._map = cluster.map(name)
+        self._stream = cluster.stream(name)
+        self._numbers = itertools.count(1)
+        self._from_hooks: list[int] = []
+
+    def run(self, turns: list[Turn]) -> None:
+        with self._session:
+            for steps, ending in turns:
+                try:
+                    self._run_steps(steps)
+                except (Declined, IntegrityError):
+                    ending = "rollback" if ending == "commit" else ending
+                getattr(self._session, ending)()
+
+    def committed(self) -> list[int]:
+        """Return the numbers in all places but the database."""
+        return [*self._map.keys(), *(event.data["number"] for event in self._stream.read()), *self._from_hooks]
+
+    def _run_steps(self, steps: list[str | Block]) -> None:
+        for step in steps:
+            if not isinstance(step, Block):
+                self._act(step, next(self._numbers))
+            elif step.kind == "nested":
+                with suppress(Declined, IntegrityError), self._session.begin_nested():
+                    self._run_steps(step.steps)
+            else:
+                with suppress(Declined), self._cluster.current_transaction().savepoint():
+                    self._run_steps(step.steps)
+
+    def _act(self, action: str, number: int) -> None:
+        add_hook = partial(self._cluster.on_commit, partial(self._from_hooks.append, number))
+        match action:
+            case "map":
+                self._map[number] = 1
+            case "event":
+                self._stream.append(("Happened", {"number": number}))
+            case "hook":
+                add_hook()
+            case "charge":
+                self._call(add_hook)
+            case "reading call":
+                self._call(lambda: None)
+            case "failing call":
+                self._call(partial(self._act, "decline", number))
+            case "decline":
+                raise Declined
+            case _:
+                ACTIONS[action](self._session, number)
+
+    def _call(self, handler: Callable[[], object]) -> None:
+        def serve(header: str) -> str:
+            with suppress(Declined), self._cluster.join_transaction(header, "call") as tx:
+                handler()
+            return tx.vote
+
+        with self._cluster.export_transaction("call") as exported:
+            exported.receive(Context().run(serve, exported.header))
+
+
 class Comparison:
     """A helper that runs handlers with and without coordlib, using two engines connected to the same database."""
 
@@ -110,6 +182,7 @@ class Comparison:
         stack.callback(resource.close)
         self._cluster = stack.enter_context(coordlib.local())
         self._cluster.resource(resource)
+        self._names = map("handler-{}".format, itertools.count())
 
     def _create_schemas(self, stack: ExitStack) -> None:
         deferred, cascade = ("UNIQUE INITIALLY DEFERRED", "CASCADE") if self.is_postgresql else ("", "")
@@ -141,13 +214,28 @@ class Comparison:
             trace = None
             with suppress(coordlib.UsageError, ZeroDivisionError):
                 async with self._cluster.transaction(timeout=60):
-                    self._cluster.map("m")["k"] = 1  # a second participant forces a two-phase commit
                     trace = await greenlet_spawn(handle, _blocking(self._engines[1]), steps)
+                    self._cluster.map("m")["k"] = 1  # a second participant forces a two-phase commit
                     if not commit:
                         raise ZeroDivisionError
             return trace
 
         return self._runner.run(run())
+
+    def run_partly_failing(self, turns: list[Turn]) -> tuple[bool, Callable[[], list[int]]]:
+        """Run a handler. Return whether it has committed, and a function that lists everything that it has left."""
+        handler = PartlyFailingHandler(self._cluster, _blocking(self._engines[1]), next(self._names))
+
+        async def run() -> bool:
+            with suppress(coordlib.TransactionAborted):
+                async with self._cluster.transaction(timeout=60):
+                    await greenlet_spawn(handler.run, turns)
+                return True
+            return False
+
+        has_committed = self._runner.run(run())
+        rows = [id for (id,) in self.take_rows()["random_main"]]
+        return has_committed, lambda: sorted(rows + handler.committed())
 
     def take_rows(self) -> dict[str, list[Any]]:
         return {each: sorted(sql(self.db.observer, f"DELETE FROM {each}.entry RETURNING id")) for each in SCHEMAS}
@@ -185,3 +273,15 @@ def test_a_handler_behaves_as_in_plain_sqlalchemy_or_is_refused(
     else:
         assert found == expected
     assert rows == (expected_rows if commit and found is not None else {each: [] for each in SCHEMAS})
+
+
+@settings(max_examples=150, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
+@given(turns=handlers())
+def test_a_handler_that_rolls_back_a_part_commits_what_the_model_allows(
+    comparison: Comparison, turns: list[Turn]
+) -> None:
+    expected = Model().run(turns)
+    has_committed, committed = comparison.run_partly_failing(turns)
+    assert has_committed == (expected is not None)
+    until(lambda: len(committed()) >= len(expected or ()))  # a callee's hooks may run after the commit has returned
+    assert committed() == sorted(expected or ())
