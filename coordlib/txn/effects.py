@@ -32,7 +32,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-from coordlib.sql.statements import Impact, Statement
+from coordlib.sql.statements import PLAIN_READ, Impact, Statement
 
 __all__ = ["Effect", "Effects", "Leftover"]
 
@@ -65,6 +65,7 @@ class _Kind(Enum):
     DRIVER = auto()  # the application has obtained a driver's connection, whose statements coordlib does not see
     WRITE = auto()  # a statement that has written, or has tried to
     FUNCTION = auto()  # a statement that may have written, but often only selects a tenant
+    UNOBSERVED = auto()  # a use of the driver's connection underneath an ORM, such as a COPY
 
 
 @dataclass(slots=True, eq=False)
@@ -178,15 +179,14 @@ class Effects:
 
     def note_statement(self, connection: object, database: str, statement: Statement) -> Effect | None:
         """Record a statement that is about to run, and return its effect unless it only reads."""
-        may_write = statement.impact & Impact.CHANGES and not statement.is_table_query
-        is_write = Impact.WRITES in statement.impact
-        if may_write or is_write:
+        kind = _kind_of(statement)
+        if kind is not None:
             self._on_effect()
         with self._lock:
             record = self._connections[connection]
             record.failed_at = None
-            if may_write or is_write:
-                effect = self._add(_Kind.WRITE if is_write else _Kind.FUNCTION, database)
+            if kind is not None:
+                effect = self._add(kind, database)
                 record.effects.append(effect)
                 return effect
             if database in self._duplicates and statement.savepoint is None and not statement.settings:
@@ -208,13 +208,13 @@ class Effects:
             if record.effects and record.failed_at is None:
                 record.effects[-1].is_duplicate = is_duplicate
 
-    def has_only_called_functions(self, connection: object) -> bool:
+    def has_only_uncertain_writes(self, connection: object) -> bool:
         """Return True if the database has to be asked whether a rollback of `connection` would leave half."""
         with self._lock:
             own = self._connections[connection].effects
-            return 0 < len(own) < len(self._effects) and all(effect.kind is _Kind.FUNCTION for effect in own)
+            return 0 < len(own) < len(self._effects) and all(effect.kind is not _Kind.WRITE for effect in own)
 
-    def note_function_wrote(self, connection: object) -> None:
+    def confirm_writes(self, connection: object) -> None:
         with self._lock:
             for effect in self._connections[connection].effects:
                 effect.kind = _Kind.WRITE
@@ -338,7 +338,7 @@ class Effects:
         for database, position in last_losses.items():
             own = [effect for effect in survivors if effect.source == database]
             # A stored function that follows the loss may have repeated the write.
-            if any(effect.kind is _Kind.WRITE or effect.position > position for effect in own):
+            if any(effect.kind is not _Kind.FUNCTION or effect.position > position for effect in own):
                 continue
             for effect in survivors:
                 if effect.start < position and effect.source != database:
@@ -346,6 +346,18 @@ class Effects:
 
     def _surviving(self) -> list[Effect]:
         return [effect for effect in self._effects if effect is not None and not effect.is_undone]
+
+
+def _kind_of(statement: Statement) -> _Kind | None:
+    if statement is PLAIN_READ:
+        return None
+    if Impact.WRITES in statement.impact:
+        return _Kind.WRITE
+    if Impact.UNOBSERVED in statement.impact:
+        return _Kind.UNOBSERVED
+    if Impact.MAY_WRITE in statement.impact and not statement.is_table_query:
+        return _Kind.FUNCTION
+    return None
 
 
 def _is_lone_duplicate(effects: list[Effect]) -> bool:

@@ -312,6 +312,11 @@ class FrameworkBranch(Branch[Any]):
         return False
 
     @property
+    def has_failed(self) -> bool:
+        """Whether the branch is certain to vote no, with a reason of its own."""
+        return False
+
+    @property
     def has_only_read(self) -> bool:
         """True if the text of the branch's statements shows that they have changed nothing. Row locks do not count."""
         return False

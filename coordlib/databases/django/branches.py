@@ -171,6 +171,10 @@ class DjangoBranch(OrmBranch[AliasResource]):
 
     # -- committing and rolling back
 
+    @property
+    def has_failed(self) -> bool:
+        return self._connection.needs_rollback
+
     def flush_step(self) -> Do | None:
         """Return a step that collects the hooks and their settings before the commit, if there are any."""
         has_work = self._connection.has_hooks or self.settings.is_pending

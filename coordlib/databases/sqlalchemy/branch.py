@@ -145,6 +145,10 @@ class SQLAlchemyBranch(OrmBranch[EngineResource[Any]]):
         # The enlisted session's work does not count, because coordlib commits that session itself.
         return self.connection.has_unfinished_work and not self.needs_flush
 
+    @property
+    def has_failed(self) -> bool:
+        return self.connection.failure is not None
+
     def prepare_stages(self) -> Stages | None:
         """Return `prepare` in stages that can overlap with other branches, or None if it must be called directly."""
         # Each stage may wait for only one reply, but rolling back an open session's work takes further round trips.

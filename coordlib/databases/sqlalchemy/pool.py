@@ -601,8 +601,8 @@ class Checkout:
                     shared.commit(borrower)
                     effects.commit(borrower)
                 else:
-                    if effects.has_only_called_functions(borrower) and shared.has_evidence_of_writes(borrower):
-                        effects.note_function_wrote(borrower)
+                    if effects.has_only_uncertain_writes(borrower) and shared.has_evidence_of_writes(borrower):
+                        effects.confirm_writes(borrower)
                     shared.rollback(borrower)
             except Exception as error:
                 effects.note_failed_commit(borrower, is_duplicate=is_duplicate_key(error))

@@ -636,7 +636,7 @@ class SharedConnection:
         return self._savepoint.has_new_writes()
 
     def has_evidence_of_writes(self, borrower: Borrower) -> bool:
-        """Return True if the server confirms that the stored functions of the borrower's turn have written."""
+        """Return True if the server confirms that the borrower has written in its turn, as through a function."""
         # Only PostgreSQL can tell, and it counts a row lock as a write.
         can_tell = self._engine.dialect.name == "postgresql" and Impact.LOCKS_ROWS not in borrower.impact
         if not can_tell or self._holder is not borrower or self._statement_error or self.failure:

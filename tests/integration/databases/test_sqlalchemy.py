@@ -946,7 +946,7 @@ def test_a_commit_on_mariadb_keeps_a_write_that_is_hidden_in_a_view(app: Applica
 
 @pytest.mark.parametrize("app", ["pymysql", "mysqldb"], indirect=True)
 def test_a_commit_on_mariadb_ends_the_snapshot_if_all_earlier_writes_were_rolled_back(app: Application) -> None:
-    with app.committing(), app.session() as session:
+    with app.cluster.transaction(timeout=60), app.session() as session:
         session.execute(text("INSERT INTO item VALUES ('undone')"))
         session.rollback()
         assert session.scalar(text("SELECT name FROM item")) is None

@@ -14,9 +14,9 @@ from coordlib.databases.sqlalchemy.pool import Checkout
 from coordlib.databases.sqlalchemy.registered import RegisteredEngine
 from coordlib.databases.sqlalchemy.sharing import SharedConnection
 from coordlib.errors import UsageError
+from coordlib.sql.statements import Impact, Statement
 from coordlib.txn.effects import Effects
 from coordlib.txn.savepoints import Savepoints
-from coordlib.sql.statements import Impact, Statement
 
 
 class SQLiteSavepoint:
