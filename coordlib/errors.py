@@ -450,7 +450,9 @@ class ServiceUnreachable(DefiniteError):
 
     The call had no effect, and never will.
 
-    A transaction that catches this error can still commit, unless one of its calls has reached a host of that service.
+    A transaction that catches this error can commit its writes only if it repeats the call successfully, or has made it
+    in `with coordlib.contrib.web.expecting(ServiceUnreachable):`. It cannot commit at all if one of its earlier calls
+    has reached a host of that service.
     """
 
     code = "service-unreachable"

@@ -22,6 +22,7 @@ from typing import Any
 import grpc
 
 import coordlib
+from coordlib.contrib.web import expecting
 from coordlib.errors import AuthenticationError
 
 HEADER = "coordlib-transaction"
@@ -133,7 +134,8 @@ def main(cluster: coordlib.Cluster) -> None:
         call_reserve = channel.unary_unary("/Inventory/Reserve")
         with cluster.transaction():
             try:
-                call_reserve(b"pear")
+                with expecting(coordlib.ServiceError):  # otherwise a failed call prevents the commit
+                    call_reserve(b"pear")
             except grpc.RpcError as error:  # the callee has written nothing, so the transaction can continue
                 print(error.details())
                 call_reserve(b"apple")

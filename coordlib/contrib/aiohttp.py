@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, Final
 
 from coordlib import patches
@@ -69,7 +70,7 @@ class ClientMiddleware:
     def __init__(self, origins: str | Iterable[str]) -> None:
         if not hasattr(aiohttp, "ClientMiddlewareType"):
             raise ConfigError(f"aiohttp {aiohttp.__version__} has no client middleware: pip install 'aiohttp>=3.12'")
-        self._origins = Origins(origins)
+        self._origins = Origins(origins, keeps_method_after_302=True)
         REQUEST.install(_keep_middleware)
         patches.check()
 
@@ -93,12 +94,21 @@ class ClientMiddleware:
             # The response or the error refers to these headers, and would expose the transaction header.
             request.headers.popall(HEADER, None)
         try:
-            self._origins.receive(call, request.method, str(request.url), response.status, response.headers)
+            get_body = partial(_body_of, request)
+            self._origins.receive(call, request.method, str(request.url), get_body, response.status, response.headers)
             _limit_reads(response, call.timeout)
         except BaseException:
             response.close()
             raise
         return response
+
+
+def _body_of(request: aiohttp.ClientRequest) -> object:
+    """Return the body of `request` as text, or its payload if it is streamed."""
+    if isinstance(request.body, aiohttp.BytesPayload):
+        with suppress(AttributeError):  # aiohttp cannot decode a memoryview
+            return request.body.decode("latin-1")
+    return request.body
 
 
 @contextmanager

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable
+from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from types import ModuleType
@@ -87,6 +88,17 @@ def _outgoing(request: Any, call: ExportedCall | None) -> Any:
     return request
 
 
+def _receive(origins: Origins, call: ExportedCall, request: Any, response: Any) -> None:
+    get_body = partial(_body_of, request)
+    origins.receive(call, request.method, str(request.url), get_body, response.status_code, response.headers)
+
+
+def _body_of(request: Any) -> object:
+    """Return the body of `request` as bytes, or its stream if it is not in memory."""
+    is_in_memory = isinstance(request.stream, _library_of(request).ByteStream)
+    return b"".join(request.stream) if is_in_memory else request.stream
+
+
 def _cap_timeouts(timeouts: dict[str, float | None], seconds: float) -> dict[str, float]:
     """Return httpx's timeout for each step of a request, capped at `seconds`."""
     capped = {}
@@ -143,6 +155,10 @@ class Transport(_installed.BaseTransport):  # type: ignore[misc]
     header, so a redirect that would repeat a writing request elsewhere raises `TransactionRefused`. A request also
     raises the errors of `ExportedCall.receive`. If it gets no response, the transaction aborts.
 
+    If a request such as a POST writes nothing, and its status is 300 or above or its handler has failed, the
+    transaction cannot commit its other work. To allow that, repeat the request successfully, or name the status
+    with `coordlib.contrib.web.expecting`.
+
     Once a service has voted yes, a further request to it raises `UsageError` without being sent, and the transaction
     aborts. `coordlib.contrib.web.independent_calls` and `coordlib.independent` make exceptions to that rule. A
     request is also refused if its service depends on whether the server resolves "." and ".." in its path.
@@ -166,11 +182,11 @@ class Transport(_installed.BaseTransport):  # type: ignore[misc]
         if call is None:
             return sender.handle_request(_outgoing(request, None))
         with call, _PoolWait(request, call) as wait:
-            request = _outgoing(request, call)
-            request.extensions["trace"] = wait.trace
-            response = sender.handle_request(request)
+            outgoing = _outgoing(request, call)
+            outgoing.extensions["trace"] = wait.trace
+            response = sender.handle_request(outgoing)
         try:
-            self._origins.receive(call, request.method, str(request.url), response.status_code, response.headers)
+            _receive(self._origins, call, request, response)
         except BaseException:
             response.close()
             raise
@@ -196,11 +212,11 @@ class AsyncTransport(_installed.AsyncBaseTransport):  # type: ignore[misc]
         if call is None:
             return await sender.handle_async_request(_outgoing(request, None))
         with call, _PoolWait(request, call) as wait:
-            request = _outgoing(request, call)
-            request.extensions["trace"] = wait.atrace
-            response = await sender.handle_async_request(request)
+            outgoing = _outgoing(request, call)
+            outgoing.extensions["trace"] = wait.atrace
+            response = await sender.handle_async_request(outgoing)
         try:
-            self._origins.receive(call, request.method, str(request.url), response.status_code, response.headers)
+            _receive(self._origins, call, request, response)
         except BaseException:
             await response.aclose()
             raise

@@ -78,7 +78,7 @@ class Adapter(HTTPAdapter):
             response = super().send(request, stream, timeout, *args, **options)
         del request.headers[HEADER]  # `response.request` would otherwise expose the transaction header
         try:
-            self._origins.receive(call, method, url, response.status_code, response.headers)
+            self._origins.receive(call, method, url, lambda: request.body, response.status_code, response.headers)
         except BaseException:
             response.close()
             raise

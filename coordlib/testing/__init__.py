@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from coordlib.testing.simulation.application import Application, Simulation, SimulationFailed, Summary, simulate
     from coordlib.testing.simulation.faults.kinds import FAULT_KINDS, FaultKind
     from coordlib.testing.simulation.threads import NotSimulated
+    from coordlib.testing.stubs import vote_headers
 
 __all__ = [
     "FAULT_KINDS",
@@ -24,6 +25,7 @@ __all__ = [
     "report_effects",
     "simulate",
     "stored",
+    "vote_headers",
 ]
 
 # These names are imported lazily, because pytest imports this package on every run in order to load the plugin.
@@ -34,6 +36,7 @@ _MODULES = {
     "simulation.application": "Application Simulation SimulationFailed Summary simulate",
     "simulation.faults.kinds": "FAULT_KINDS FaultKind",
     "simulation.threads": "NotSimulated",
+    "stubs": "vote_headers",
 }
 
 if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept any name, even a misspelt one

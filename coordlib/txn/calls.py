@@ -27,6 +27,7 @@ from typing import Final
 from coordlib.txn.exports import LISTENERS, Listener
 from coordlib.txn.participants import LocalParticipant, Participant
 from coordlib.txn.remote_participant import RemoteParticipant
+from coordlib.txn.stale_reads import is_fingerprint
 
 __all__ = ["REMEDIES", "CallHistory", "written_by"]
 
@@ -107,7 +108,7 @@ class CallHistory:
     def databases_read(self, own: Collection[LocalParticipant]) -> tuple[str, ...]:
         """Return the databases that the callees and this process's `own` branches have used without writing to them."""
         voters: list[_Voter] = [*self._calls, *own]
-        return tuple(sorted({name for voter in voters for name in voter.databases_read}))
+        return tuple(sorted({name for voter in voters for name in voter.databases_read if not is_fingerprint(name)}))
 
     def explain_missed_write(self, own: Collection[LocalParticipant] = ()) -> str:
         """

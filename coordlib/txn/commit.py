@@ -163,8 +163,8 @@ def _choose_way_and_commit_gen(tx: TransactionRecord, context: CommitContext) ->
     A transaction commits directly if it has one participant, has nothing for the log to check or apply, and is not
     *exported*: it has not been passed to another application, for example in an HTTP header.
 
-    A transaction with `read_only=True` asks even a single participant to vote, because the vote shows whether it has
-    written.
+    A transaction that must not write asks even a single participant to vote, because the vote shows whether it has
+    written. That is so with `read_only=True`, after an exception in a view, and after a call that did not do its work.
     """
     refusal = error_if_cannot_commit(tx, context)
     if refusal is not None:
@@ -172,6 +172,8 @@ def _choose_way_and_commit_gen(tx: TransactionRecord, context: CommitContext) ->
         raise refusal
     if tx.request_error is not None:
         return (yield from _end_after_view_error_gen(tx, context))
+    if tx.undone_calls:
+        return (yield from _end_after_undone_call_gen(tx, context))
     if not tx.participants:
         return (yield from _commit_state_only_gen(tx, context))
     if len(tx.participants) == 1 and not tx.change.is_needed and not tx.is_exported:
@@ -194,33 +196,54 @@ def _end_after_view_error_gen(tx: TransactionRecord, context: CommitContext) -> 
     End a transaction in which a web view has raised an exception that the framework has turned into a response.
 
     The view's writes must not be committed, so the transaction aborts if there are any. If it has written nothing, it
-    commits without an error, so that a view that raises "not found" still produces its 404 response. The participants'
-    votes show whether they have written.
-
-    Raises:
-        TransactionAborted: The transaction has written, or has a database that cannot vote on whether it has.
+    commits without an error, so that a view that raises "not found" still produces its 404 response.
     """
     why = (
         f"a view raised {type(tx.request_error).__name__}, which the web framework turned into a response. To send "
         "that response, catch this error in your middleware, or begin the transaction in the view"
     )
+    return (yield from _end_without_writes_gen(tx, context, why, tx.request_error))
+
+
+def _end_after_undone_call_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
+    """End a transaction in which a call did not do its work. It aborts if it has written (see `undone_calls`)."""
+    why = tx.undone_calls.explain()
+    if _has_database_that_cannot_vote(tx):
+        (participant,) = tx.participants  # such a database is alone in its transaction
+        assert isinstance(participant, LocalParticipant)
+        may_have_written = yield Do(participant.branch.has_written)
+        if not may_have_written:
+            return (yield from _commit_directly_gen(tx, participant, context))
+    return (yield from _end_without_writes_gen(tx, context, why))
+
+
+def _end_without_writes_gen(
+    tx: TransactionRecord, context: CommitContext, why: str, cause: Exception | None = None
+) -> OpGen[CommitResult]:
+    """
+    Commit a transaction if it has written nothing, which the participants' votes show. Otherwise abort it.
+
+    Raises:
+        TransactionAborted: The transaction has written, or has a database that cannot vote on whether it has. The error
+            has the message `why` and the given `cause`.
+    """
     if tx.change.writes or _has_database_that_cannot_vote(tx):
         yield from abort_gen(tx, context)
-        raise aborted_error(tx, context, "doomed", why, tx.request_error)
+        raise aborted_error(tx, context, "doomed", why, cause)
 
     note_failed_request(tx.participants)  # so that an ORM does not prepare merely to keep its row locks
     try:
         yield from _prepare_gen(tx, context)
     except TransactionAborted as error:
         if _is_preparing_disabled(error.__cause__):
-            # A branch only tries to prepare if it has written, so the transaction had to abort in any case. Report the
-            # view's error, because changing the database's configuration would not help.
-            raise aborted_error(tx, context, "doomed", why) from tx.request_error
+            # A branch only tries to prepare if it has written, so the transaction had to abort in any case. Report
+            # `why`, because changing the database's configuration would not help.
+            raise aborted_error(tx, context, "doomed", why) from cause
         raise
     if _prepared_branches(tx):
         read_only = [participant for participant in tx.participants if not participant.prepared]
         yield from abort_gen(tx, context, ended=read_only)
-        raise aborted_error(tx, context, "doomed", why, tx.request_error)
+        raise aborted_error(tx, context, "doomed", why, cause)
     return (yield from _commit_state_only_gen(tx, context))
 
 

@@ -6,8 +6,8 @@ vote. Once the replicated log has decided the transaction, the caller sends the 
 caller's side of this exchange, and `service_branches` has the service's side.
 
 On the wire, the body of a call is the CBOR array ``[1, verb, service, gtid, branch_number, seq, deadline_ms, operation,
-payload, may_wait]``. The reply is ``[1, status, payload]``, to which a vote may add `ServiceReply.databases_read`. The
-first number is the format, which must match.
+payload, may_wait]``. The reply is ``[1, status, payload]``, to which a vote may add `ServiceReply.databases_read`, and
+a result its `CallReport`. The first number is the format, which must match.
 
 =========  ==============================================================  =======================================
 verb       request                                                         replies
@@ -40,6 +40,7 @@ from coordlib.wire.messages import RequestKind
 
 __all__ = [
     "EXECUTION_MIN",
+    "CallReport",
     "ErrorReport",
     "ServiceCall",
     "ServiceReply",
@@ -132,6 +133,7 @@ class ServiceReply(NamedTuple):
     status: int  # a `Status`
     payload: Any = None
     # With VOTED and READ_ONLY: the resources that the service and its own callees have used without writing to them.
+    # With RETURNED: a `CallReport`.
     databases_read: Sequence[str] = ()
 
     def encode(self) -> bytes:
@@ -139,6 +141,23 @@ class ServiceReply(NamedTuple):
         if self.databases_read:
             return encode((*items, self.databases_read))
         return encode(items)
+
+
+class CallReport(NamedTuple):
+    """What a caller has to know about an operation that has returned in its transaction, apart from the result."""
+
+    failure: str = ""  # describes a call of the operation's own that did not do its work; see `undone_calls`
+    reads: Sequence[str] = ()  # see `stale_reads`
+
+    @classmethod
+    def of(cls, reply: ServiceReply) -> CallReport:
+        """Extract the report from a RETURNED reply."""
+        failure, *reads = reply.databases_read or [""]
+        return cls(failure, reads)
+
+    def with_result(self, result: bytes) -> ServiceReply:
+        fields = (self.failure, *self.reads) if self.failure or self.reads else ()
+        return ServiceReply(Status.RETURNED, result, fields)
 
 
 class ErrorReport(NamedTuple):

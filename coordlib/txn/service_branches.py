@@ -63,6 +63,7 @@ from coordlib.txn.recovery_requests import (
     record_heuristic_gen,
 )
 from coordlib.txn.service import (
+    CallReport,
     ErrorReport,
     ServiceCall,
     ServiceReply,
@@ -71,6 +72,7 @@ from coordlib.txn.service import (
 )
 from coordlib.txn.service_endings import ENDED_MAX, ENDED_REPLY, KEEP_MS, EndedBranch, EndedBranches, finish_reply
 from coordlib.txn.service_record import ASK_AFTER_MS, ASK_EVERY_MS_MAX, BranchState, Key, ServiceBranch
+from coordlib.txn.stale_reads import shorten
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["LIVE_MAX", "ServiceBranches"]
@@ -80,6 +82,9 @@ LIVE_MAX: Final = 10_000
 
 CHECK_CALLERS_AFTER_MS: Final = 1000
 """The age from which an unprepared branch checks that its callers are alive. Shorter transactions cost no queries."""
+
+READS_MAX: Final = 4096
+"""The maximum number of reads that the reply to one call lists. See `stale_reads.shorten` for what happens to more."""
 
 _UNKNOWN_SESSION: Final = 0
 
@@ -287,6 +292,9 @@ class ServiceBranches:
 
     def _call_gen(self, branch: ServiceBranch, call: ServiceCall, execute: Execute) -> OpGen[ServiceReply]:
         """Run one of the service's operations in the branch, and return its result or its error as a reply."""
+        reads: set[str] = set()
+        branch.reads_to_report = reads
+        earlier_calls = branch.undone_calls.mark()
         try:
             result: bytes = yield execute(branch, call.operation, call.payload)
         except Exception as error:
@@ -302,7 +310,8 @@ class ServiceBranches:
             return report._replace(message=branch.prefix_with_veto(report.message)).as_reply()
         if branch.missing_vote_reason:
             return ServiceReply(Status.UNSURE, branch.missing_vote_reason)
-        return ServiceReply(Status.RETURNED, result)
+        failure = branch.undone_calls.explain(since=earlier_calls)
+        return CallReport(failure, shorten(reads, READS_MAX)).with_result(result)
 
     # -- requests to a callee
 
@@ -387,6 +396,9 @@ class ServiceBranches:
         if refusal is not None:
             return (yield from self._vote_against_gen(branch, refusal))
 
+        undone_call = branch.undone_calls.explain()
+        if undone_call:
+            note_failed_request(branch.participants)  # so that an ORM does not prepare merely to keep its row locks
         votes = yield from prepare_all_gen(branch.participants, branch.expires_ms, self._recovery.clock)
         error = next((vote.error for _, vote in votes if vote.error is not None), None)
         prepared = [key for participant in branch.participants for key in participant.prepared]
@@ -398,6 +410,8 @@ class ServiceBranches:
             if missed_write:
                 branch.refuse(missed_write)
                 error = BranchFailed(missed_write)
+            elif undone_call and prepared:
+                error = BranchFailed(undone_call)
             else:
                 error = yield from _secure_locks_gen(branch, prepared)
         if error is not None:
@@ -432,7 +446,7 @@ class ServiceBranches:
         # Callees and services that this branch has called, and its own hooks, all wait for an outcome from the log.
         has_dependants = branch.is_exported or branch.services or branch.on_outcome
         needs_two_phases = len(branch.participants) != 1 or has_dependants
-        if needs_two_phases or branch.doomed or branch.is_abort_requested:
+        if needs_two_phases or branch.doomed or branch.is_abort_requested or branch.undone_calls:
             return (yield from self._prepare_gen(branch))
         (participant,) = branch.participants
         (outcome,) = yield Together([participant.commit_one_phase(branch.expires_ms)])

@@ -23,6 +23,7 @@ from coordlib.txn.gtid import text_of
 from coordlib.txn.participants import Participant
 from coordlib.txn.remote_participant import RemoteParticipant
 from coordlib.txn.reservations import Reservations
+from coordlib.txn.undone_calls import UndoneCalls
 
 __all__ = ["BRANCHES_MAX", "Stage", "Work", "warn_of_refusal"]
 
@@ -88,6 +89,10 @@ class Work(ABC):
         self.participants: list[Participant] = []
         self.services: dict[str, RemoteParticipant] = {}  # the participants that are services, by name
         self.calls = CallHistory()  # detects a call that cannot see the uncommitted writes of another
+        self.undone_calls = UndoneCalls()  # the calls that did not do their work, and so rule out any writes
+        # In a callee, the fingerprints of what it and its own callees have read, or None if its caller does not need
+        # them. See `stale_reads`.
+        self.reads_to_report: set[str] | None = None
         self.calls_in_progress: dict[str, object] = {}  # a marker per service, because calls to it must not overlap
         self.is_exported = False  # callees may have branches that we are unaware of, so a one-phase commit is ruled out
         self._branch_count = 0  # the number of database branches that have been named

@@ -36,6 +36,7 @@ from coordlib.api.locks.holds import enter_keeper
 from coordlib.api.routing import sender
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.locks import TransactionLocks
+from coordlib.api.transactions.read_checks import report_reads
 from coordlib.api.transactions.stalls import without_loop_gen
 from coordlib.config.model import TRANSACTION_TIMEOUT_MS_MAX
 from coordlib.errors import TransactionRefused, UsageError
@@ -225,6 +226,7 @@ class ServiceCallee(_Callee):
             self.scope.hooks.on_added = self.scope.check_active
 
     def finish_gen(self) -> OpGen[None]:
+        report_reads(self.scope)
         # This thread may serve another transaction next, and SQLAlchemy's `scoped_session` would then reuse the same
         # ORM session. So make the sessions forget this call's objects.
         return self.scope.reset_sessions_gen(is_aborted=False)
@@ -329,6 +331,10 @@ class HttpCallee(_Callee):
             self._failure.fail(error)
             self._branch.doom(self._failure.reason)  # forbid the commit, because a flush may have stopped halfway
             raise
+        if self._branch.undone_calls:
+            # The request's own work is then incomplete too. Its vote reports that, even if it has written nothing.
+            self._failure.fail(self._branch.undone_calls.explain())
+            return
         has_locks = bool(self._locks.collect())
         if has_locks or self.scope.hooks.need_outcome or self.scope.jobs.are_running:
             # Locks, hooks and jobs need the outcome, which is only sent to branches that vote yes.
@@ -352,6 +358,7 @@ class HttpCallee(_Callee):
     def _vote_gen(self) -> OpGen[None]:
         """Prepare the branch and cast its vote. Any vote but yes (`VOTED`) ends the branch, and runs on-abort hooks."""
         self._has_begun_voting = True
+        report_reads(self.scope)
         triggers.SERVING_CALL.fire()  # again, because the handler may have imported a task queue in the meantime
         # The request may continue after the vote, and a task queue's message that it sends then adds another hook.
         self.scope.hooks.on_added = self._run_hooks_at_outcome

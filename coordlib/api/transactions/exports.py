@@ -15,20 +15,25 @@ defines the format of both.
 `scope.work` is the caller's record of the transaction, and `work.calls` is its *history* of calls. The `note_*` methods
 of `work` only collect causes for the report of a later abort: a *veto* is the first reason why the transaction cannot
 commit, and a *fault* is the first timeout or failure of a callee. `refuse` and `abort_later` also prevent the commit.
+
+A call that has not done its work, but has no vote against the commit either, is recorded in `work.undone_calls`.
 """
 
 from __future__ import annotations
 
+from http import HTTPStatus
 from typing import Final, Self
 
 from coordlib.api.context.ranks import rank_of_call
 from coordlib.api.context.scope import Scope, current_context
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.locks import holds_lock
+from coordlib.api.transactions.read_checks import ReadCheck
 from coordlib.api.transactions.sealing import SealingKeys, read_vote
-from coordlib.api.transactions.service_calls import new_execution
+from coordlib.api.transactions.service_calls import new_execution, note_unsent_call
 from coordlib.errors import (
     CoordError,
+    ServiceError,
     TransactionAborted,
     TransactionConflict,
     TransactionRefused,
@@ -43,29 +48,40 @@ from coordlib.txn.exports import Callee, CalleeVote, Header, seal
 from coordlib.txn.gtid import cluster_tag
 from coordlib.txn.participants import check_all_can_prepare
 from coordlib.txn.service import Status
+from coordlib.txn.undone_calls import Identify, Setback
 from coordlib.txn.work import BRANCHES_MAX
 
-__all__ = ["ExportedCall", "export_gen", "note_callee_failure", "note_pool_wait"]
+__all__ = ["ExportedCall", "export_gen", "note_callee_failure", "note_pool_wait", "note_result", "take_vote"]
 
 _RESPONSE_GRACE_MS: Final = GRACE_MS / 2
 """How long after the deadline the caller still waits for a response, whose vote may say why the callee was late."""
 
 _POOLED_CONNECTION: Final = "a free or new connection from the HTTP client's pool"
+_WITHOUT_VOTE: Final = "without a valid vote"
 
 
-def export_gen(scope: Scope | None, name: str, service: str = "", path: str = "") -> OpGen[ExportedCall]:
+def export_gen(
+    scope: Scope | None, name: str, service: str = "", path: str = "", *, may_write: bool = True
+) -> OpGen[ExportedCall]:
     """
     Export the transaction in `scope` for the request `name`. This implements `Cluster.export_transaction`.
 
     `service` identifies the receiver, if it is known. The request is refused if an earlier call has left writes or
-    locks in that service. The `path` of an HTTP request only appears in error messages.
+    locks in that service. The `path` of an HTTP request only appears in error messages. `may_write` is False if
+    the request is known to be a lookup, without which the transaction may commit.
     """
     if scope is None:
         raise UsageError("there is no transaction to export: call this inside a transaction")
     node = scope.node
     work = scope.work
     scope.buffer.check_open()
-    yield from node.component(Coordinator).ensure_gtid_gen(scope)
+    label = f"{name} {path}" if path else name
+    try:
+        yield from node.component(Coordinator).ensure_gtid_gen(scope)
+    except BaseException as error:
+        if may_write:
+            note_unsent_call(scope, label.partition("?")[0], error)
+        raise
     check_all_can_prepare(work.participants)  # a transaction with a callee always commits in two phases
     if len(work.participants) >= BRANCHES_MAX:
         raise scope.refuse_if_callee(
@@ -76,9 +92,11 @@ def export_gen(scope: Scope | None, name: str, service: str = "", path: str = ""
     header = Header(cluster_tag(node.cluster_uuid), work.gtid, work.deadline_ms, remaining_ms, nonce=new_execution())
     # The rank gives the request precedence when the callee is short of database connections (see `context.ranks`).
     header = header.with_rank(rank_of_call(work, holds_lock=holds_lock(node)))
-    label = f"{name} {path}" if path else name
+    read_check = ReadCheck(scope)
+    if read_check.needs_report:
+        header = header.asking_for_reads()
     sealed_header = seal(node.component(SealingKeys).all, header, name)
-    return ExportedCall(scope, label, sealed_header, service)
+    return ExportedCall(scope, label, sealed_header, read_check, service)
 
 
 class ExportedCall:
@@ -100,10 +118,11 @@ class ExportedCall:
         timeout: The number of seconds after which a response would be too late.
     """
 
-    def __init__(self, scope: Scope, name: str, header: str, service: str = "") -> None:
+    def __init__(self, scope: Scope, name: str, header: str, read_check: ReadCheck, service: str = "") -> None:
         self.header = header
         self.timeout: float = (scope.work.expires_ms - scope.node.clock() + _RESPONSE_GRACE_MS) / 1000
         self._scope = scope
+        self._read_check = read_check
         self._callee = Callee(name, scope.work.gtid)
         self._description = f"{self._callee.label} at {service.rstrip('/')}" if service else self._callee.label
         self._began_ms = scope.node.clock()
@@ -158,11 +177,13 @@ class ExportedCall:
         vote = self._callee.vote
         return "" if vote is None or vote.error is None else str(vote.error)
 
-    def receive(self, vote: str | None, *, description: str = "without a valid vote") -> None:
+    def receive(self, vote: str | None, *, description: str = _WITHOUT_VOTE) -> None:
         """
         Record the callee's vote from the response. Pass None if the response had no vote.
 
-        If the callee voted no, this method returns normally and the commit raises instead.
+        If the callee voted no, this method returns normally and the commit raises instead. If it has failed without
+        writing, the commit raises if there is anything else to commit, unless this method is called in
+        `with expecting(ServiceError):`. See `coordlib.contrib.web.expecting`.
 
         Args:
             description: What arrived, in case `vote` is not valid. It follows "answered" in the message of
@@ -172,10 +193,15 @@ class ExportedCall:
             VoteMissing: There is no authentic vote for this call. The transaction aborts, but the callee may have
                 committed.
             TransactionConflict: The callee had a conflict. `transactional` runs the transaction again.
-            TransactionAborted: The transaction has timed out, or this call and another one have used the same database
-                and one may have missed the other's writes. See `coordlib.contrib.web.independent_calls`.
+            TransactionAborted: The transaction has timed out, or the callee may have missed a write: it has used the
+                same database as another call, or has read a key, counter or stream that the transaction had changed.
+                See `coordlib.contrib.web.independent_calls`.
             UsageError: The transaction has ended, or this call already has its vote.
         """
+        failure = self._take_vote(vote, description)
+        note_result(self, failure)
+
+    def _take_vote(self, vote: str | None, description: str) -> str:
         work = self._scope.work
         callee = self._callee
         if callee.vote is not None:
@@ -216,6 +242,10 @@ class ExportedCall:
         if why := work.calls.explain_missed_write():
             work.refuse(why)
             raise work.abort_later("doomed", why, self._scope.node.clock())
+        self._read_check.receive(self._description, callee_vote.databases_read)
+
+        has_failed = callee_vote.status == Status.READ_ONLY and callee_vote.payload is not None
+        return (callee_vote.payload or "it failed") if has_failed else ""  # the vote may have had no room for a reason
 
     @property
     def _is_past_deadline(self) -> bool:
@@ -234,6 +264,29 @@ class ExportedCall:
         elif self._pool_wait_ms > available_ms / 2:
             why = f"waiting for {_POOLED_CONNECTION} took {self._pool_wait_ms / 1000:.2f} s, and then {why}"
         return self._scope.work.abort_later("deadline", why, node.clock(), since_ms=self._began_ms)
+
+
+def take_vote(call: ExportedCall, vote: str | None, description: str = _WITHOUT_VOTE) -> str:
+    """
+    Record a vote as `ExportedCall.receive` does, but do not judge whether the call has done its work.
+
+    Return the reason why the handler has failed if it has voted read-only all the same, and otherwise "".
+    """
+    return call._take_vote(vote, description)
+
+
+def note_result(call: ExportedCall, failure: str, status: int = HTTPStatus.OK, identify: Identify = tuple) -> None:
+    """Record whether a request that may write has done its work. `failure` is the result of `take_vote`."""
+    undone_calls = call._scope.work.undone_calls
+    has_voted_read_only = not call._callee.prepared and not call.refusal
+    if has_voted_read_only and status >= HTTPStatus.MULTIPLE_CHOICES:
+        setback = Setback(status, f"{call._description} answered with status {status} and wrote nothing")
+    elif failure:
+        setback = Setback(ServiceError, f"{call._description} has failed ({failure})")
+    else:
+        undone_calls.note_success(identify)
+        return
+    undone_calls.note_setback(setback, current_context.get().expected, identify)
 
 
 def note_pool_wait(call: ExportedCall, *, has_given_up: bool = False) -> None:

@@ -25,10 +25,11 @@ from coordlib.api.context.ranks import rank_callee
 from coordlib.api.transactions.admission import NO_SLOT
 from coordlib.api.transactions.callee import HttpCallee, log_late_call
 from coordlib.api.transactions.coordinator import Coordinator
-from coordlib.api.transactions.exports import ExportedCall
+from coordlib.api.transactions.exports import ExportedCall, take_vote
 from coordlib.api.transactions.hosting import Host
 from coordlib.api.transactions.lifecycle import Lifecycle
 from coordlib.api.transactions.patching import install_patches
+from coordlib.api.transactions.read_checks import ReadCheck
 from coordlib.api.transactions.sealing import SealingKeys, read_vote
 from coordlib.api.transactions.service_calls import new_execution
 from coordlib.api.transactions.transaction import AsyncTransaction, Transaction, _TransactionBase
@@ -48,6 +49,7 @@ from coordlib.txn.exports import CalleeVote, Header, seal, unseal
 from coordlib.txn.gtid import cluster_tag, node_tag, text_of
 from coordlib.txn.service import ServiceCall, ServiceReply, Status, Verb
 from coordlib.txn.service_record import ServiceBranch
+from coordlib.txn.stale_reads import FINGERPRINT_LENGTH, shorten
 from coordlib.txn.work import warn_of_refusal
 
 __all__ = ["AsyncCalleeTransaction", "CalleeTransaction", "join_gen", "set_abort_advice"]
@@ -64,7 +66,11 @@ By default, nginx accepts 4 KiB of response headers, which the vote shares with 
 """
 
 VOTE_BYTES_MIN: Final = 512  # enough to vote no and say why
+_FIELD_HEAD_BYTES: Final = 4  # an allowance for the length of a field in CBOR, and for rounding in base64
 REASON_BYTES_MAX: Final = 1000  # for the text in which a negative vote says why
+
+READS_MAX: Final = 64
+"""The maximum number of reads that a vote lists, in about 1,300 bytes. See `stale_reads.shorten` for more reads."""
 
 
 # -- accepting or rejecting a request
@@ -156,6 +162,8 @@ class _JoinAttempt:
         process = self._coordinator.agent.process_name
         branch = ServiceBranch(call, process, node_tag(process), expires_ms, timeout_ms=expires_ms - self._arrived_ms)
         rank_callee(branch, header.rank)
+        if header.wants_reads:
+            branch.reads_to_report = set()
         return branch
 
     def error_for(self, rejection: _Rejection) -> TransactionAborted:
@@ -223,13 +231,13 @@ class _CalleeBase(_TransactionBase):
             return
         try:
             # Treat the other vote as the answer to a call of our own, which makes its branches part of our vote.
-            call = ExportedCall(self._scope, "the forwarded request", request.sealed_header)
-            call.receive(vote)
+            call = ExportedCall(self._scope, "the forwarded request", request.sealed_header, ReadCheck(self._scope))
+            failure = take_vote(call, vote)
         except CoordError as error:
             self.fail(error)
         else:
-            if call.refusal:
-                self.fail(call.refusal)  # the first failure is kept, and this one says more than an HTTP status
+            if call.refusal or failure:
+                self.fail(call.refusal or failure)  # the first failure is kept, and this one says more than a status
 
 
 class CalleeTransaction(_CalleeBase, Transaction):
@@ -245,9 +253,9 @@ class CalleeTransaction(_CalleeBase, Transaction):
         respond(vote=tx.vote)
 
     When the block ends, its databases are prepared and `vote` is set. The vote is "read-only" if nothing was written,
-    "no" after an exception or a call to `fail`, and "yes" otherwise. The block can read maps and take locks, but cannot
-    write to maps. Its `on_commit` and `on_abort` hooks run in this process when the outcome arrives, and are lost if
-    the process dies first.
+    "no" after an exception or a call to `fail`, and "yes" otherwise. A read-only vote also tells the caller whether the
+    block has failed. The block can read maps and take locks, but cannot write to maps. Its `on_commit` and `on_abort`
+    hooks run in this process when the outcome arrives, and are lost if the process dies first.
     """
 
 
@@ -261,7 +269,7 @@ def set_abort_advice(transaction: _CalleeBase, advice: str) -> None:
     """
     Treat a failure of this request as a server error, or stop doing so if `advice` is "".
 
-    Normally, a request that fails without having written anything votes read-only, so its caller can still commit.
+    Normally, a request that fails without having written anything votes read-only, which leaves it to its caller.
     After a server error, it votes no instead, logs a warning, and appends `advice` to the reason in its vote.
     """
     transaction._request.abort_advice = advice
@@ -321,7 +329,11 @@ class _AcceptedRequest:
         if vote.status == Status.READ_ONLY and failure and self._is_failure_a_server_error:
             vote = ServiceReply(Status.NO, failure)  # a read-only vote would let the caller commit despite the error
         self._log_negative_vote(vote)
-        if isinstance(vote.payload, str):  # a negative vote, whose reason may have to be shortened to fit
+        if vote.status == Status.READ_ONLY and failure:
+            # A lookup that finds nothing fails too, so leave out the exception's message, which may be private.
+            room_bytes = min(REASON_BYTES_MAX, self._spare_bytes(self._seal(vote)))
+            vote = vote._replace(payload=_truncate(loggable(failure), room_bytes))
+        elif isinstance(vote.payload, str):  # a negative vote, whose reason may have to be shortened to fit
             # `branch.veto` is a refusal by coordlib or by a further callee, whose text already says what to do.
             needs_advice = vote.status == Status.NO and not self.branch.veto
             advice = self.abort_advice if needs_advice else ""
@@ -347,9 +359,19 @@ class _AcceptedRequest:
             if last_reply is reply:
                 return sealed
         vote = CalleeVote(reply.status, reply.payload, self._session, self.branch.execution, reply.databases_read)
-        sealed = seal(self.node.component(SealingKeys).all, vote, self.sealed_header)
+        keys = self.node.component(SealingKeys).all
+        sealed = seal(keys, vote, self.sealed_header)
+        if self.branch.reads_to_report and reply.status in (Status.VOTED, Status.READ_ONLY):
+            fitting_count = self._spare_bytes(sealed) // (FINGERPRINT_LENGTH + 1)  # CBOR adds a byte to each
+            reads = shorten(self.branch.reads_to_report, min(READS_MAX * len(keys), fitting_count))
+            sealed = seal(keys, vote._replace(databases_read=[*vote.databases_read, *reads]), self.sealed_header)
         self._last_sealed = reply, sealed
         return sealed
+
+    def _spare_bytes(self, sealed_vote: str) -> int:
+        """Return how much can be added to a field of a vote before it exceeds `vote_bytes_max`."""
+        unencoded_bytes = (self.vote_bytes_max - len(sealed_vote)) * 3 // 4  # the vote is in base64
+        return max(0, unencoded_bytes - _FIELD_HEAD_BYTES)
 
 
 def _truncate(text: str, size_bytes: int) -> str:

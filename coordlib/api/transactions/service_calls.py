@@ -14,6 +14,7 @@ import itertools
 import os
 from collections.abc import Callable
 from functools import partial
+from hashlib import sha256
 from typing import Any, Final
 
 from coordlib.api.activities import ANY_WORK, Activity, ActivityKind
@@ -21,13 +22,16 @@ from coordlib.api.base import Node
 from coordlib.api.context.lookup import check_for_escape, current_scope
 from coordlib.api.context.scope import Scope, current_context
 from coordlib.api.transactions.coordinator import Coordinator
+from coordlib.api.transactions.read_checks import ReadCheck
 from coordlib.api.transactions.service_directory import HostDirectory
 from coordlib.api.transactions.service_errors import error_for_caller
 from coordlib.api.transactions.signatures import Operation
 from coordlib.errors import (
     CallLost,
     CallTimeout,
+    CoordError,
     Overloaded,
+    ServiceError,
     ServiceUnreachable,
     TransactionAborted,
     UsageError,
@@ -40,6 +44,7 @@ from coordlib.txn.participants import check_all_can_prepare
 from coordlib.txn.remote_participant import RemoteParticipant
 from coordlib.txn.service import (
     EXECUTION_MIN,
+    CallReport,
     ErrorReport,
     ServiceCall,
     ServiceReply,
@@ -49,9 +54,10 @@ from coordlib.txn.service import (
     decode_service_reply,
 )
 from coordlib.txn.transaction import TransactionRecord
+from coordlib.txn.undone_calls import Identify, Setback
 from coordlib.txn.work import BRANCHES_MAX, Work
 
-__all__ = ["ServiceCaller", "new_execution"]
+__all__ = ["ServiceCaller", "new_execution", "note_unsent_call"]
 
 SERVICES_MAX: Final = BRANCHES_MAX // 4  # the number of services that one transaction may call
 POLL_SECONDS: Final = 0.002  # how often a call checks whether its transaction's previous call has finished
@@ -156,6 +162,8 @@ class ServiceCaller:
         """
         calls = scope.work.calls_in_progress
         this_call = object()
+        label = f"{self._name}.{operation}"
+        identify = partial(self._identify, operation, payload)
         try:
             scope.buffer.check_open()  # raises if the transaction has ended
             # `setdefault` takes the service's entry if it is free, and otherwise returns the other call's marker.
@@ -164,13 +172,27 @@ class ServiceCaller:
                 scope.buffer.check_open()
             yield from self._node.component(Coordinator).ensure_gtid_gen(scope)
             began_ms = self._node.clock()
+            read_check = ReadCheck(scope)
             answer = yield from self._choose_host_and_call_gen(scope.work, operation, payload)
-            if answer.status == Status.RETURNED:
-                scope.work.note_wait(f"{self._name}.{operation}", self._node.clock() - began_ms)
-            return answer
+        except BaseException as error:
+            note_unsent_call(scope, label, error, identify)
+            raise
         finally:
             if calls.get(self._name) is this_call:
                 del calls[self._name]
+        if answer.status == Status.RETURNED:
+            scope.work.note_wait(label, self._node.clock() - began_ms)
+            report = CallReport.of(answer)
+            read_check.receive(label, report.reads)
+            if report.failure:
+                setback = Setback(ServiceError, f"{label} has failed ({report.failure})")
+                scope.work.undone_calls.note_setback(setback, current_context.get().expected, identify)
+            else:
+                scope.work.undone_calls.note_success(identify)
+        return answer
+
+    def _identify(self, operation: str, payload: bytes) -> list[object]:
+        return [(self._name, operation, sha256(payload).digest())]
 
     def _choose_host_and_call_gen(self, work: Work, operation: str, payload: bytes) -> OpGen[ServiceReply]:
         """Call the host that already takes part in the transaction, or find one if this is the first call."""
@@ -312,6 +334,17 @@ class ServiceCaller:
         return work.abort_later(
             "deadline", f"{self._name}.{operation} {problem}", self._node.clock(), since_ms=began_ms
         )
+
+
+def note_unsent_call(scope: Scope, label: str, error: BaseException, identify: Identify = tuple) -> None:
+    """Record that the call `label` has ended with `error` and no reply, which the application may catch."""
+    # A `UsageError` is the application's own mistake. The other two rule out the commit anyway.
+    if isinstance(error, UsageError | TransactionAborted | VoteMissing) or not scope.is_open:
+        return
+    # Any other exception, such as a cancellation, means that the application has stopped waiting for the callee.
+    kind = type(error) if isinstance(error, CoordError) else ServiceUnreachable
+    setback = Setback(kind, f"the call of {label} ended with {type(error).__name__} and had no effect")
+    scope.work.undone_calls.note_setback(setback, current_context.get().expected, identify)
 
 
 def _send_to_host_gen(call: ServiceCall, deadline_ms: int, host: int) -> OpGen[ServiceReply]:

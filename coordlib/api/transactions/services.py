@@ -67,8 +67,11 @@ class Service(_ServiceBase):
             its name.
         TransactionConflict: The operation had a conflict in this transaction, which `transactional` retries.
         ServiceUnreachable: The call had no effect. If no host could be reached within half of the call's timeout, a
-            transaction that catches this error can still commit, without the service. If the transaction has already
-            called the service, or a host has refused the call, the commit raises `TransactionAborted`.
+            transaction that catches this error can commit its writes only if it repeats the call successfully, or has
+            made it in `with expecting(ServiceUnreachable):`. If the transaction has already called the service, or a
+            host has refused the call, the commit always raises `TransactionAborted`.
+        TransactionAborted: The operation has read a key, counter or stream that the transaction had changed, and so has
+            seen its old value. See `coordlib.contrib.web.independent_calls`.
         CallTimeout, CallLost: There was no reply, so the operation may or may not have run. Inside a transaction,
             `TransactionAborted` is raised instead.
         ValueUnreadable: The operation has run, but its result does not match the caller's annotation.

@@ -25,7 +25,7 @@ from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec
 
 from coordlib import AsyncCluster, Cluster
-from coordlib.api.context.declarations import independent_calls
+from coordlib.api.context.declarations import expecting, independent_calls
 from coordlib.api.context.scope import leave_finished_transactions
 from coordlib.api.transactions.joining import AsyncCalleeTransaction, CalleeTransaction, join_gen
 from coordlib.contrib.web.callee import (
@@ -51,7 +51,7 @@ from coordlib.txn.gtid import text_of
 if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
-__all__ = ["HEADER", "VOTE_HEADER", "ASGIMiddleware", "WSGIMiddleware", "independent_calls"]
+__all__ = ["HEADER", "VOTE_HEADER", "ASGIMiddleware", "WSGIMiddleware", "expecting", "independent_calls"]
 
 log = logging.getLogger("coordlib")
 
