@@ -36,9 +36,9 @@ from coordlib.errors import ConfigError, UsageError
 from coordlib.sql.keys import Lookup, TableKeys, find_lookups, find_sources, find_write_lookups, split_queries
 from coordlib.sql.lexer import Dialect, Lexer
 from coordlib.sql.statements import Impact, describe
+from coordlib.txn.exports import SAFE_METHODS
 
 __all__ = [
-    "SAFE_METHODS",
     "LockedTables",
     "LockingBlock",
     "Parent",
@@ -48,7 +48,6 @@ __all__ = [
     "statement_observers",
 ]
 
-SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})  # RFC 9110, section 9.2.1
 # A query with SKIP LOCKED, NOWAIT or WAIT limits its own wait. It gets no lock from us, which would ignore that limit.
 _WAIT_POLICIES: Final = frozenset({"skip", "nowait", "wait"})
 _CACHED_LENGTH_MAX: Final = 32 * 1024  # the plans of longer statements are not cached

@@ -13,9 +13,8 @@ from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.joining import CalleeTransaction, join_gen
 from coordlib.contrib.web.callee import abort_on_server_error, note_response
 from coordlib.contrib.web.headers import HEADER, VOTE_HEADER
-from coordlib.databases.row_locks import SAFE_METHODS
 from coordlib.errors import TransactionAborted
-from coordlib.txn.exports import LISTENERS, Listener
+from coordlib.txn.exports import LISTENERS, SAFE_METHODS, Listener
 
 __all__ = ["vote_headers"]
 

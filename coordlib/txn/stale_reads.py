@@ -40,9 +40,6 @@ _OBJECT_LENGTH: Final = _KIND_LENGTH + _HASH_LENGTH
 FINGERPRINT_LENGTH: Final = _OBJECT_LENGTH + _HASH_LENGTH
 """The length of the longest fingerprints, which are those of keys."""
 
-_KEY_METHODS: Final = (Maps.key_is_at.number, Maps.put_key.number, Maps.delete_key.number)
-_COUNTER_METHODS: Final = (Counters.equals.number, Counters.increase.number, Counters.replace.number)
-
 
 class _Subject(NamedTuple):
     """What a condition checks or a write changes. `key` is None unless that is a single key of a map."""
@@ -51,14 +48,25 @@ class _Subject(NamedTuple):
     name: bytes
     key: bytes | None = None
 
+    def __str__(self) -> str:
+        return f"{self.kind} {self.name.decode(errors='backslashreplace')!r}"
+
     @classmethod
-    def of(cls, part: Part) -> _Subject:
-        number, name, *arguments = part
-        if number in _KEY_METHODS:
+    def of_condition(cls, condition: Part) -> _Subject:
+        number, name, *arguments = condition
+        if number == Maps.key_is_at.number:
             return cls("map", name, arguments[0])
         if number == Maps.range_is_at.number:
             return cls("map", name)
-        return cls("counter" if number in _COUNTER_METHODS else "stream", name)
+        return cls("counter" if number == Counters.equals.number else "stream", name)
+
+    @classmethod
+    def of_write(cls, write: Part) -> _Subject:
+        number, name, *arguments = write
+        if number in (Maps.put_key.number, Maps.delete_key.number):
+            return cls("map", name, arguments[0])
+        is_counter = number in (Counters.increase.number, Counters.replace.number)
+        return cls("counter" if is_counter else "stream", name)
 
 
 class Fingerprints:
@@ -71,21 +79,20 @@ class Fingerprints:
 
     def of_reads(self, conditions: Iterable[Part]) -> set[str]:
         """Return the fingerprints of the reads that have these `conditions` (see `StateChange`)."""
-        subjects = map(_Subject.of, conditions)
+        subjects = map(_Subject.of_condition, conditions)
         return {self._fingerprint(mac_key, subject) for subject in subjects for mac_key in self._keys}
 
     def describe_overlap(self, writes: Iterable[Part], reads: Collection[str]) -> str:
         """Describe an object in which one of the `writes` has changed one of the `reads`, or return "" if none has."""
-        for subject in map(_Subject.of, writes):
+        for subject in map(_Subject.of_write, writes):
             for mac_key in self._keys:
                 fingerprint = self._fingerprint(mac_key, subject)
-                target = f"{subject.kind} {subject.name.decode(errors='backslashreplace')!r}"
                 if fingerprint in reads:
-                    return target if subject.key is None else f"a key of {target}"
+                    return str(subject) if subject.key is None else f"a key of {subject}"
                 if fingerprint[:_OBJECT_LENGTH] in reads:
-                    return f"{target} (a scan, or a read of many keys, counts as the whole map)"
+                    return f"{subject} (a scan, or a read of many keys, counts as the whole map)"
                 if fingerprint[:_KIND_LENGTH] in reads:
-                    return f"too many {subject.kind}s to list, which may include {target}"
+                    return f"too many {subject.kind}s to list, which may include {subject}"
         return ""
 
     def _fingerprint(self, mac_key: MACKey, subject: _Subject) -> str:

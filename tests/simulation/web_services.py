@@ -17,6 +17,7 @@ Each run checks the following:
 * A transaction that commits does not lose its locks early. Each participant keeps its lock until the caller has asked
   to commit. A participant that wrote a row keeps its lock until that row is committed.
 * A transaction can commit writes from two of its parts only if the calls were made inside `independent_calls()`.
+* A transaction commits after a handler has failed only if that call was made inside `expecting(ServiceError)`.
 * Recovery does not depend on the original participants. At the end of the run, a new process must be able to finish
   every transaction that was interrupted by a crash.
 """
@@ -35,8 +36,8 @@ from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
 import coordlib
-from coordlib.contrib.web import independent_calls
-from coordlib.errors import CoordError, DefiniteError, IndeterminateError, TransactionAborted
+from coordlib.contrib.web import expecting, independent_calls
+from coordlib.errors import CoordError, DefiniteError, IndeterminateError, ServiceError, TransactionAborted
 from coordlib.testing import Simulation
 from coordlib.txn.branches import Branch, BranchHeuristic, Finish, PreparedBranch, Resource, Vote
 
@@ -62,6 +63,7 @@ class Order:
 
     key: str  # exists in the map "orders" if and only if the transaction has committed
     has_independent_calls: bool
+    expects_failures: bool
     has_left_block: bool = False  # the transaction cannot commit until its `with` block is left
     was_confirmed: bool | None = None  # what the caller was told; None if it was told nothing definite
 
@@ -83,6 +85,7 @@ class Part:
     lock: str = ""
     has_lost_lock: bool = False
     has_hooks: bool = False
+    has_failed_call: bool = False
     hooks_called: list[bool] = field(default_factory=list)
 
     @property
@@ -182,7 +185,8 @@ class Shop:
         time.sleep(10 * SETTLE_SECONDS)
 
     def _place_order(self, cluster: coordlib.Cluster, database: Database) -> None:
-        order = Order(str(len(self.parts)), has_independent_calls=len(self.parts) % 3 > 0)
+        number = len(self.parts)
+        order = Order(str(number), has_independent_calls=number % 3 > 0, expects_failures=number % 2 > 0)
         part = self._new_part(order, None, cluster)
         try:
             with cluster.transaction(timeout=random.choice((2, 5, 20))) as tx:
@@ -241,6 +245,8 @@ class Shop:
                 cluster.current_transaction().enlist(database).write(part)
             if part.order.has_independent_calls:
                 stack.enter_context(independent_calls())
+            if part.order.expects_failures:
+                stack.enter_context(expecting(ServiceError))
             for _ in range(calls):
                 self._call(cluster, part)
 
@@ -261,7 +267,9 @@ class Shop:
                 time.sleep(POLL_SECONDS)
             vote, callee = responses[0]
             call.receive(vote)
-            if callee is not None:
+            if callee is None:
+                sender.has_failed_call = True
+            else:
                 callee.is_accepted = True
 
     def inject_fault(self, chance: random.Random) -> None:
@@ -317,6 +325,9 @@ class Shop:
             assert part.row != "prepared", f"a row is still prepared: {part}"
             assert not part.row or (part.row == "committed") == is_committed, f"not atomic: {part}"
             assert not (is_committed and part.has_lost_lock), f"a lock passed on too early: {part}"
+            if is_committed and part.has_failed_call:
+                assert order.expects_failures, f"a transaction has committed without the work of a call: {part}"
+                self.seen["committed after an expected failure"] += 1
             if is_committed and not order.has_independent_calls:
                 writers = [each for each in self._parts_of(order) if each.row]
                 assert len(writers) <= 1, f"calls have missed each other's rows: {writers}"

@@ -18,7 +18,7 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
 
 import coordlib
-from coordlib.contrib.web import independent_calls
+from coordlib.contrib.web import expecting, independent_calls
 from coordlib.databases import SQLAlchemy
 from coordlib.errors import TransactionAborted, UsageError
 from examples.grpc_interceptors import HEADER, ClientInterceptor, ServerInterceptor
@@ -68,7 +68,7 @@ def check_outcomes(call: Any) -> None:
 
 def check_errors(call: Any) -> None:
     with cluster.transaction():
-        with pytest.raises(grpc.RpcError, match="NOT_FOUND"):
+        with pytest.raises(grpc.RpcError, match="NOT_FOUND"), expecting(coordlib.ServiceError):
             call("missing")
         call("kept after an error")
     for name, why in {"status": "PRECONDITION", "exception": "LookupError", "invalid response": "TypeError"}.items():

@@ -44,7 +44,7 @@ from coordlib.operations.instruments import Finish, Result, ignore_result
 from coordlib.operations.request import OpGen
 from coordlib.txn.aborts import TransactionFault
 from coordlib.txn.commit import GRACE_MS
-from coordlib.txn.exports import Callee, CalleeVote, Header, seal
+from coordlib.txn.exports import SAFE_METHODS, Callee, CalleeVote, Header, seal
 from coordlib.txn.gtid import cluster_tag
 from coordlib.txn.participants import check_all_can_prepare
 from coordlib.txn.service import Status
@@ -60,15 +60,12 @@ _POOLED_CONNECTION: Final = "a free or new connection from the HTTP client's poo
 _WITHOUT_VOTE: Final = "without a valid vote"
 
 
-def export_gen(
-    scope: Scope | None, name: str, service: str = "", path: str = "", *, may_write: bool = True
-) -> OpGen[ExportedCall]:
+def export_gen(scope: Scope | None, name: str, service: str = "", path: str = "") -> OpGen[ExportedCall]:
     """
     Export the transaction in `scope` for the request `name`. This implements `Cluster.export_transaction`.
 
     `service` identifies the receiver, if it is known. The request is refused if an earlier call has left writes or
-    locks in that service. The `path` of an HTTP request only appears in error messages. `may_write` is False if
-    the request is known to be a lookup, without which the transaction may commit.
+    locks in that service. The `path` of an HTTP request only appears in error messages.
     """
     if scope is None:
         raise UsageError("there is no transaction to export: call this inside a transaction")
@@ -76,6 +73,7 @@ def export_gen(
     work = scope.work
     scope.buffer.check_open()
     label = f"{name} {path}" if path else name
+    may_write = name not in SAFE_METHODS  # the name of an HTTP request is its method
     try:
         yield from node.component(Coordinator).ensure_gtid_gen(scope)
     except BaseException as error:
@@ -96,7 +94,7 @@ def export_gen(
     if read_check.needs_report:
         header = header.asking_for_reads()
     sealed_header = seal(node.component(SealingKeys).all, header, name)
-    return ExportedCall(scope, label, sealed_header, read_check, service)
+    return ExportedCall(scope, label, sealed_header, read_check, service, may_write=may_write)
 
 
 class ExportedCall:
@@ -118,11 +116,14 @@ class ExportedCall:
         timeout: The number of seconds after which a response would be too late.
     """
 
-    def __init__(self, scope: Scope, name: str, header: str, read_check: ReadCheck, service: str = "") -> None:
+    def __init__(
+        self, scope: Scope, name: str, header: str, read_check: ReadCheck, service: str = "", *, may_write: bool = True
+    ) -> None:
         self.header = header
         self.timeout: float = (scope.work.expires_ms - scope.node.clock() + _RESPONSE_GRACE_MS) / 1000
         self._scope = scope
         self._read_check = read_check
+        self._may_write = may_write
         self._callee = Callee(name, scope.work.gtid)
         self._description = f"{self._callee.label} at {service.rstrip('/')}" if service else self._callee.label
         self._began_ms = scope.node.clock()
@@ -183,7 +184,8 @@ class ExportedCall:
 
         If the callee voted no, this method returns normally and the commit raises instead. If it has failed without
         writing, the commit raises if there is anything else to commit, unless this method is called in
-        `with expecting(ServiceError):`. See `coordlib.contrib.web.expecting`.
+        `with expecting(ServiceError):` (see `coordlib.contrib.web.expecting`), or the call is a lookup. That is so if
+        its name is one of HTTP's safe methods, such as "GET".
 
         Args:
             description: What arrived, in case `vote` is not valid. It follows "answered" in the message of
@@ -199,7 +201,8 @@ class ExportedCall:
             UsageError: The transaction has ended, or this call already has its vote.
         """
         failure = self._take_vote(vote, description)
-        note_result(self, failure)
+        if self._may_write:
+            note_result(self, failure)
 
     def _take_vote(self, vote: str | None, description: str) -> str:
         work = self._scope.work

@@ -9,6 +9,7 @@ from typing import Any, assert_type
 import pytest
 
 import coordlib
+from coordlib.contrib.web import expecting
 from coordlib.errors import ServiceUnreachable, TransactionAborted, UsageError
 from tests.support.resources import Store
 
@@ -100,7 +101,7 @@ def test_a_call_to_a_service_without_a_host_has_no_effect(cluster: coordlib.Clus
     with pytest.raises(ServiceUnreachable, match=r"no reachable process hosts service 'billing'.* nothing was done"):
         cluster.service("billing").charge()
     with cluster.transaction():
-        with pytest.raises(ServiceUnreachable, match="nothing was done"):
+        with pytest.raises(ServiceUnreachable, match="nothing was done"), expecting(ServiceUnreachable):
             cluster.service("billing").charge()
         cluster.map("orders")["o-1"] = "placed"
     assert cluster.map("orders")["o-1"] == "placed"

@@ -181,7 +181,7 @@ def test_objects_obtained_from_a_transaction_belong_to_it_in_every_thread(cluste
     class Till:
         def pay(self) -> bool:
             with cluster.transaction() as tx:
-                return tx.map("stock").get("a") is None and tx.state == "active"
+                return tx.map("stock").get("c") is None and tx.state == "active"
 
     cluster.host_services()
 

@@ -36,7 +36,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, aliased, mapped_column
 
 import coordlib
-from coordlib.contrib.web import VOTE_HEADER, ASGIMiddleware, WSGIMiddleware
+from coordlib.contrib.web import VOTE_HEADER, ASGIMiddleware, WSGIMiddleware, expecting
 from coordlib.databases import AsyncSQLAlchemy, SQLAlchemy, locking_rows
 from coordlib.databases.row_locks import LockedTables
 from tests.support.databases import AnyDatabase, Postgres, sql
@@ -286,7 +286,7 @@ def test_an_asynchronous_session_is_also_told_to_read_inside_the_transaction(pos
 
 
 def test_a_callee_that_only_looked_at_a_row_and_failed_does_not_abort_its_caller(shop: Application) -> None:
-    with shop.committing():
+    with shop.committing(), expecting(coordlib.ServiceError):
         call(shop.cluster, endpoint(shop, lambda session: session.get(Stock, 1), status="404 Not Found"))
         assert locked_rows(shop.db) == set()
 

@@ -15,7 +15,7 @@ import pytest
 import coordlib
 from coordlib.contrib.aiohttp import ClientMiddleware
 from coordlib.contrib.httpx import AsyncTransport
-from coordlib.contrib.web import HEADER, VOTE_HEADER, independent_calls
+from coordlib.contrib.web import HEADER, VOTE_HEADER, expecting, independent_calls
 from coordlib.contrib.web.caller import Origins
 from coordlib.errors import TransactionAborted, UsageError, VoteMissing
 from coordlib.testing.ports import free_port
@@ -88,7 +88,7 @@ def test_requests_follow_the_transaction_unless_they_are_unlisted_or_exempt(shop
             post(library, url, "/exempt/200", headers={HEADER: "copied"})
         post(library, url, f"/undone/303?{other}/payment/200")
         raise Undo
-    with shop.transaction(), independent_calls():
+    with shop.transaction(), independent_calls(), expecting(303):
         assert post(library, url, f"/nothing/303?{url}/redirected/200") == "done"
         post(library, url, "/café/200")
         assert shop.names() == ["exempt", "payment"]
@@ -105,7 +105,7 @@ def test_a_redirect_after_a_yes_vote_is_not_followed(shop: Shop, url: str, libra
 @BOTH
 def test_a_retry_after_a_client_error_commits_only_if_nothing_was_written(shop: Shop, url: str, library: str) -> None:
     with shop.transaction():
-        with pytest.raises(ERROR_STATUS) as caught:
+        with pytest.raises(ERROR_STATUS) as caught, expecting(429):
             post(library, url, "/nothing/429")
         post(library, url, "/stock/200")
     assert HEADER not in repr(caught.value)
@@ -229,7 +229,7 @@ def test_a_request_with_its_own_middlewares_still_takes_part(shop: Shop, url: st
         "other origin": [ClientMiddleware(ORIGIN)],
         "same origin": [ClientMiddleware(url), ClientMiddleware(ORIGIN)],
     }
-    with shop.transaction():
+    with shop.transaction(), expecting(429):
         post("aiohttp", url, "/stock/200", middlewares=middlewares[kind])
         assert shop.names() == []
     assert (shop.names(), len(shop.requests)) == (["stock"], 2 if "retry" in kind else 1)

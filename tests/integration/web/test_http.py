@@ -31,7 +31,7 @@ from coordlib.api.context.deferral import defer
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.contrib.httpx import AsyncTransport, Transport
 from coordlib.contrib.requests import Adapter
-from coordlib.contrib.web import HEADER, VOTE_HEADER, ASGIMiddleware, WSGIMiddleware, independent_calls
+from coordlib.contrib.web import HEADER, VOTE_HEADER, ASGIMiddleware, WSGIMiddleware, expecting, independent_calls
 from coordlib.databases.sqlite import SQLite
 from tests.support.databases import INSERT, Postgres
 from tests.support.programs import until
@@ -286,11 +286,15 @@ def test_an_inner_vote_is_included_in_the_outer_vote(shop: Shop) -> None:
     Such a vote can come from a second middleware, or from a service behind a gateway.
     """
     client = shop.client(httpx.WSGITransport(WSGIMiddleware(shop.app, shop.cluster, paths=["/"])))
-    with shop.transaction():
+    with shop.transaction(), expecting(404):
         client.post("/nothing/404")
         client.post("/stock/200")
     with pytest.raises(coordlib.TransactionAborted, match="status 409"), shop.transaction():
         client.post("/undone/409")
+    shop.also = lambda tx: tx.fail("it is sold out")
+    with pytest.raises(coordlib.TransactionAborted, match="sold out"), shop.transaction():
+        client.post("/nothing/200")
+        shop.cluster.map("orders")["first"] = 1
     assert shop.names() == ["stock"]
 
 
@@ -604,6 +608,7 @@ from django.core.asgi import get_asgi_application
 from django.core.wsgi import get_wsgi_application
 from django.http import Http404, HttpResponse
 from django.urls import path
+from coordlib.contrib.web import expecting
 
 import coordlib
 from coordlib.contrib.httpx import AsyncTransport, Transport
@@ -651,7 +656,8 @@ def post_asgi(url, **options):
 for post in (post_wsgi, post_asgi):
     @cluster.transactional(timeout=60)
     def order():
-        assert (post("http://a/missing"), post(f"http://a/{post.__name__}%20a?a=b%20c")) == (404, 200)
+        with expecting(404):
+            assert (post("http://a/missing"), post(f"http://a/{post.__name__}%20a?a=b%20c")) == (404, 200)
 
     order()
     tx = cluster.transaction(timeout=60).begin()

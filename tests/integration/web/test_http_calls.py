@@ -195,7 +195,8 @@ def send(library: str, origin: str, method: str, path: str) -> int:
 @pytest.mark.parametrize("library", CLIENTS)
 def test_a_redirect_that_would_repeat_a_write_at_an_unlisted_url_is_refused(shop: Shop, library: str) -> None:
     with serving(shop.app) as url:
-        for method, status in [("POST", 307), ("POST", 308), ("PUT", 301), ("DELETE", 302)]:
+        only_in_aiohttp = [("DELETE", 302)] if library == "aiohttp" else []
+        for method, status in [("POST", 307), ("POST", 308), ("PUT", 301), *only_in_aiohttp]:
             with (
                 pytest.raises(TransactionAborted, match="was redirected"),
                 shop.transaction(),
@@ -203,6 +204,13 @@ def test_a_redirect_that_would_repeat_a_write_at_an_unlisted_url_is_refused(shop
             ):
                 send(library, url, method, f"/stock/{status}?//backend/charges/")
     assert shop.names() == []
+
+
+@pytest.mark.parametrize("library", ["httpx", "async httpx", "requests"])
+def test_a_302_may_lead_anywhere_if_the_client_would_follow_it_with_a_get(shop: Shop, library: str) -> None:
+    with serving(shop.app) as url, shop.transaction():
+        assert send(library, url, "DELETE", "/stock/302?http://elsewhere/") == 302
+    assert shop.names() == ["stock"]
 
 
 @pytest.mark.parametrize("library", CLIENTS)

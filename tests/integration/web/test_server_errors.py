@@ -12,7 +12,7 @@ import pytest
 
 import coordlib
 from coordlib.contrib.httpx import AsyncTransport, Transport
-from coordlib.contrib.web import ASGIMiddleware, WSGIMiddleware
+from coordlib.contrib.web import ASGIMiddleware, WSGIMiddleware, expecting
 from coordlib.testing.ports import free_port
 from tests.support.web_shop import LONG, ORIGIN
 
@@ -110,10 +110,10 @@ def test_a_dead_callee_is_logged_with_its_address_but_without_the_query(
     assert expected in caplog.messages
 
 
-def test_a_failed_lookup_a_client_error_and_an_optional_call_do_not_abort(
+def test_a_failed_lookup_an_expected_client_error_and_an_optional_call_do_not_abort(
     cluster: coordlib.Cluster, call: Call
 ) -> None:
-    with cluster.transaction(timeout=LONG):
+    with cluster.transaction(timeout=LONG), expecting(499):
         statuses = [call("GET", OSError()), call("HEAD", 503), call("OPTIONS", 500), call("POST", 499)]
         with coordlib.independent():
             statuses.append(call("POST", 503))
@@ -130,6 +130,7 @@ def test_join_transaction_votes_read_only_whatever_the_name_of_the_call(cluster:
     with cluster.transaction(timeout=LONG), cluster.export_transaction("POST") as exported:
         with pytest.raises(KeyError), cluster.join_transaction(exported.header, "POST") as joined:
             raise KeyError
-        exported.receive(joined.vote)
+        with expecting(coordlib.ServiceError):
+            exported.receive(joined.vote)
         cluster.map("orders")["first"] = 1
     assert "first" in cluster.map("orders")
