@@ -16,9 +16,9 @@ from coordlib.api.context.lookup import request_scope
 from coordlib.api.transactions.joining import AsyncCalleeTransaction, CalleeTransaction, join_gen, set_abort_advice
 from coordlib.api.transactions.patching import install_patches
 from coordlib.contrib.web.headers import ENVIRON_KEY, HEADER, JOINED_PREFIX, VOTE_HEADER
-from coordlib.databases.row_locks import SAFE_METHODS
 from coordlib.errors import AuthenticationError
 from coordlib.system import triggers
+from coordlib.txn.exports import SAFE_METHODS
 
 __all__ = [
     "abort_on_server_error",
