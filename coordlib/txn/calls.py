@@ -84,6 +84,7 @@ class CallHistory:
     def __init__(self) -> None:
         self._calls: dict[RemoteParticipant, _Call] = {}
         self._events = itertools.count()
+        self._forbidden: dict[RemoteParticipant, str] = {}  # see `forbid_writes`
 
     def note_sent(self, callee: RemoteParticipant, declaration: object, service: str = "") -> None:
         """
@@ -104,6 +105,18 @@ class CallHistory:
         joined = tuple(participants)
         call.answered_at = answered_at
         call.participants_at_answer = joined
+
+    def forbid_writes(self, service: RemoteParticipant, why: str) -> None:
+        """Record that the transaction must not commit unless `service` votes read-only. See `effects`."""
+        self._forbidden.setdefault(service, why)
+
+    @property
+    def has_forbidden_writes(self) -> bool:
+        return bool(self._forbidden)
+
+    def explain_forbidden_write(self) -> str:
+        """After the votes, return the reason from `forbid_writes` for a service that has prepared, or else ""."""
+        return next((why for service, why in self._forbidden.items() if service.prepared), "")
 
     def databases_read(self, own: Collection[LocalParticipant]) -> tuple[str, ...]:
         """Return the databases that the callees and this process's `own` branches have used without writing to them."""

@@ -176,7 +176,8 @@ def _choose_way_and_commit_gen(tx: TransactionRecord, context: CommitContext) ->
         return (yield from _end_after_undone_call_gen(tx, context))
     if not tx.participants:
         return (yield from _commit_state_only_gen(tx, context))
-    if len(tx.participants) == 1 and not tx.change.is_needed and not tx.is_exported:
+    needs_vote = tx.is_exported or tx.calls.has_forbidden_writes
+    if len(tx.participants) == 1 and not tx.change.is_needed and not needs_vote:
         (participant,) = tx.participants
         if not tx.is_read_only:
             return (yield from _commit_directly_gen(tx, participant, context))
@@ -400,10 +401,10 @@ def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
     # A called service cannot see uncommitted rows that this process or another call has written to the same database.
     # The votes show who has used which database, so check now whether a read may have missed such a write.
     local = [voter for voter, _ in votes if isinstance(voter, LocalParticipant)]
-    missed_write = tx.calls.explain_missed_write(local)
-    if missed_write:
+    problem = tx.calls.explain_missed_write(local) or tx.calls.explain_forbidden_write()
+    if problem:
         yield from abort_gen(tx, context, ended=[voter for voter, vote in votes if not vote.prepared])
-        raise aborted_error(tx, context, "doomed", missed_write)
+        raise aborted_error(tx, context, "doomed", problem)
 
 
 def _abort_and_raise_gen(

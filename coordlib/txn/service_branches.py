@@ -406,10 +406,10 @@ class ServiceBranches:
         databases_read = branch.calls.databases_read(local)
         if error is None:
             # Each call has its own database transaction, so it may have read stale rows that another has changed.
-            missed_write = branch.calls.explain_missed_write(local)
-            if missed_write:
-                branch.refuse(missed_write)
-                error = BranchFailed(missed_write)
+            problem = branch.calls.explain_missed_write(local) or branch.calls.explain_forbidden_write()
+            if problem:
+                branch.refuse(problem)
+                error = BranchFailed(problem)
             elif undone_call and prepared:
                 error = BranchFailed(undone_call)
             else:

@@ -213,7 +213,7 @@ class ServiceCallee(_Callee):
             if not flush:
                 break
             yield flush
-        self.scope.check_sessions()
+        self.scope.check_work_is_complete()
         if self.scope.hooks.need_outcome or self.scope.jobs.are_running:
             needs_listener = branch.on_outcome is None  # otherwise an earlier call has already added one
             if needs_listener:

@@ -239,6 +239,8 @@ class ExportedCall:
         work.note_veto(self.refusal)
         if callee_vote.status == Status.READ_ONLY:  # the callee wrote nothing, and takes no further part
             work.participants.remove(callee)
+        elif callee_vote.status == Status.VOTED:
+            self._scope.effects.note_call(callee.label)
 
         # The vote names the databases that the callee has used, so only now can we tell whether two calls have shared
         # a database.

@@ -181,6 +181,7 @@ class ServiceCaller:
             if calls.get(self._name) is this_call:
                 del calls[self._name]
         if answer.status == Status.RETURNED:
+            scope.effects.note_call(scope.work.services[self._name].label)
             scope.work.note_wait(label, self._node.clock() - began_ms)
             report = CallReport.of(answer)
             read_check.receive(label, report.reads)
