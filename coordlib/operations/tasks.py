@@ -8,13 +8,15 @@ steps, and has the blocking counterpart of this runner.
 Requests are carried out by the node thread, which talks to the members and wakes the task when a request completes. A
 detached request is only submitted, and not waited for.
 
-`wait_in_loop` and `in_thread` cross between threads and event loops, one in each direction.
+`wait_in_loop` and `in_thread` cross between threads and event loops, one in each direction. `in_task` and `in_thread`
+can give an operation time to finish when its caller is cancelled.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
@@ -36,9 +38,12 @@ from coordlib.operations.request import (
 )
 from coordlib.system.threads import check_may_wait
 
-__all__ = ["arun", "in_thread", "wait_in_loop"]
+__all__ = ["Patience", "arun", "in_task", "in_thread", "wait_in_loop"]
 
 T = TypeVar("T")
+
+Patience = Callable[[], float]
+"""A function that is called when a task is cancelled, and returns how many more seconds its operation may run."""
 
 WATCH_SECONDS: Final = 0.25
 """How often an event loop checks for overdue requests, and how far past its deadline a request must be to count."""
@@ -94,7 +99,9 @@ def wait_in_loop(coroutine: Coroutine[Any, Any, T], loop: asyncio.AbstractEventL
         future.cancel()  # does nothing if it has finished
 
 
-def in_thread(driver: RequestDriver, operation: OpGen[Any], blocking_seconds: float = 0) -> Do:
+def in_thread(
+    driver: RequestDriver, operation: OpGen[Any], blocking_seconds: float = 0, patience: Patience | None = None
+) -> Do:
     """
     Return a step that runs all of `operation` without the help of the calling task's event loop.
 
@@ -104,16 +111,23 @@ def in_thread(driver: RequestDriver, operation: OpGen[Any], blocking_seconds: fl
     Args:
         blocking_seconds: How long the calling task blocks its event loop while it waits for the operation. If the
             operation takes longer, the task awaits the rest, so that other tasks can run.
+        patience: As for `in_task`. By default, a cancellation is passed on at once.
     """
-    return Do(partial(run, driver, operation), partial(_arun_in_thread, driver, operation, blocking_seconds))
+    return Do(partial(run, driver, operation), partial(_arun_in_thread, driver, operation, blocking_seconds, patience))
 
 
-async def _arun_in_thread(driver: RequestDriver, operation: OpGen[T], blocking_seconds: float) -> T:
+async def _arun_in_thread(
+    driver: RequestDriver, operation: OpGen[T], blocking_seconds: float, patience: Patience | None
+) -> T:
     """Run `operation` as a task in a new thread's event loop, and wait until it has finished, even if cancelled."""
 
     def run_loop() -> None:
         with closing(loop), suppress(BaseException):  # the exception is read from `task` below
             loop.run_until_complete(task)
+
+    def cancel() -> None:
+        with suppress(RuntimeError):  # the loop has just been closed
+            loop.call_soon_threadsafe(task.cancel)
 
     try:
         loop = asyncio.new_event_loop()
@@ -124,19 +138,60 @@ async def _arun_in_thread(driver: RequestDriver, operation: OpGen[T], blocking_s
         return await arun(driver, operation)
     with suppress(TimeoutError):
         loop_finished.result(blocking_seconds)  # this deliberately blocks the caller's event loop
-    cancellation = None
-    while not loop_finished.done():
-        try:
-            await asyncio.wrap_future(loop_finished)
-        except asyncio.CancelledError as error:
-            # Pass the cancellation on, and continue to wait while the operation cleans up.
-            cancellation = error
-            with suppress(RuntimeError):  # the loop has just been closed
-                loop.call_soon_threadsafe(task.cancel)
-    if cancellation is not None:
+    if loop_finished.done():
+        return task.result()
+    return await _outlast_cancellation(task, asyncio.wrap_future(loop_finished), cancel, patience)
+
+
+def in_task(driver: RequestDriver, operation: OpGen[Any], patience: Patience) -> Do:
+    """
+    Return a step that lets `operation` finish if the calling task is cancelled, and raises the cancellation afterwards.
+
+    The operation runs in a task of its own, because it may cancel its task itself, as `asyncio.timeout` does. If it has
+    not finished within `patience`, it is cancelled too.
+    """
+    return Do(partial(run, driver, operation), partial(_arun_in_task, driver, operation, patience))
+
+
+async def _arun_in_task(driver: RequestDriver, operation: OpGen[T], patience: Patience) -> T:
+    task = asyncio.create_task(arun(driver, operation))
+    return await _outlast_cancellation(task, task, task.cancel, patience)
+
+
+async def _outlast_cancellation(
+    task: asyncio.Task[T], finished: asyncio.Future[Any], cancel: Callable[[], object], patience: Patience | None
+) -> T:
+    """
+    Return the result of `task`. If the caller is cancelled, raise that instead, but only once the task has finished.
+
+    Args:
+        finished: A future of the caller's event loop that is done when `task` is.
+        cancel: Cancels `task`.
+    """
+    try:
+        await asyncio.wait([finished])
+    except asyncio.CancelledError as cancellation:
+        if patience is not None:
+            await _wait_uncancelled(finished, patience())
+        while not finished.done():
+            # Pass each cancellation on, and continue to wait while the operation cleans up.
+            cancel()
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait([finished])
         cause = None if task.cancelled() else task.exception()
         raise cancellation from cause
     return task.result()
+
+
+async def _wait_uncancelled(future: asyncio.Future[Any], timeout_seconds: float) -> None:
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + timeout_seconds
+    # anyio repeats its cancellation in every turn of the loop, which would keep a processor busy.
+    anyio = sys.modules.get("anyio")
+    with nullcontext() if anyio is None else anyio.CancelScope(shield=True):
+        while not future.done() and loop.time() < deadline:
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait([future], timeout=deadline - loop.time())
 
 
 def _abandon(driver: RequestDriver, operation: OpGen[Any]) -> None:

@@ -18,10 +18,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from coordlib.errors import FatalError, UsageError
+from coordlib.errors import CoordError, FatalError, UsageError
 from coordlib.machine.transaction_replies import TxStatus
 from coordlib.operations.backoff import backoff
 from coordlib.operations.request import Do, OpGen, Pause
@@ -42,7 +43,14 @@ from coordlib.txn.recovery_requests import (
     resolve_gen,
 )
 
-__all__ = ["UNDECIDED", "InDoubt", "recover_gen", "retry_unfinished_gen", "warn_of_unclaimed_work"]
+__all__ = [
+    "UNDECIDED",
+    "InDoubt",
+    "recover_gen",
+    "retry_unfinished_gen",
+    "wait_for_outcome_gen",
+    "warn_of_unclaimed_work",
+]
 
 log = logging.getLogger("coordlib")
 
@@ -140,6 +148,44 @@ def _send_outcome_gen(
     for bqual, finish in ended_against_decision:  # for example, by hand; XA calls that a heuristic outcome
         yield from record_heuristic_gen(gtid, bqual, finish, recovery)
     return waiting
+
+
+def wait_for_outcome_gen(gtid: bytes, recovery: Recovery, deadline_ms: int, branches_ms: int) -> OpGen[bool | None]:
+    """
+    Return whether a transaction of this process has committed, or None if the log no longer keeps its outcome.
+
+    The transaction is aborted if it is still undecided, so its DECIDE must have asked the log to record the outcome.
+
+    Args:
+        branches_ms: How long to wait after a commit until the log lists no branch as pending.
+
+    Raises:
+        CoordError: The cluster has not answered by `deadline_ms`, or the node has stopped.
+    """
+    failures = 0
+    while True:
+        try:
+            verdict = yield from resolve_gen(gtid, recovery)
+            break
+        except CoordError as error:
+            if isinstance(error, UsageError | FatalError) or recovery.clock() >= deadline_ms:
+                raise
+        yield Pause(backoff(failures, PAUSE_SECONDS, PAUSE_SECONDS_MAX))
+        failures += 1
+    if verdict.status == TxStatus.COMMITTED:
+        yield from _wait_for_branches_gen(gtid, recovery, recovery.clock() + branches_ms)
+        return True
+    return None if verdict.status == TxStatus.UNKNOWN else False
+
+
+def _wait_for_branches_gen(gtid: bytes, recovery: Recovery, deadline_ms: int) -> OpGen[None]:
+    """Wait until the log lists no branch of a committed transaction as pending, or until the deadline."""
+    with suppress(CoordError):  # the outcome stands, even if the cluster has become unreachable again
+        while recovery.clock() < deadline_ms:
+            outcome = yield from outcome_gen(gtid, b"", recovery)
+            if not outcome.pending:
+                return
+            yield Pause(PAUSE_SECONDS)
 
 
 # -- branches that are prepared in a resource ----------------------------------------------------------------

@@ -41,7 +41,7 @@ def capture_variables() -> Callable[[], AbstractContextManager[None]]:
     Record the application's context variables, and return a function that restores them for a `with` block.
 
     Running the hook in a copy of the context would be simpler. But a coroutine could only do that in a new task, and an
-    asynchronous hook has to run in the task that owns the transaction's locks.
+    asynchronous hook has to run in the task that owns the transaction's locks, or in its deputy.
     """
     values = {key: value for key, value in copy_context().items() if not key.name.startswith(_NOT_CARRIED)}
     return partial(_restored, values)

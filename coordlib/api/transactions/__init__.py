@@ -20,6 +20,7 @@ The modules of this package, in an order for reading:
 * `transaction` has the public classes, and `lifecycle` their state machine. `initiator` and `callee` are the finishers.
 * `enlisting` adds databases to a transaction, and `auto_enlisting` does so for ORMs. Both use `opening`.
 * `locks` retains a transaction's locks, `failures` reports why it has failed, and `patching` patches other libraries.
+* `late_hooks` runs an initiator's hooks in the background if its block has ended before the outcome was known.
 * `options` validates the options of a transaction, and `lookup` finds its outcome in the log.
 * `decorators` runs a function again after a conflict.
 * `services` has the proxies for other applications. `service_calls` makes their calls, to the hosts that

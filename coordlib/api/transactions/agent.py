@@ -212,6 +212,10 @@ class RecoveryAgent:
             self._finishing.discard(gtid)
             raise
 
+    def is_finishing(self, gtid: bytes) -> bool:
+        """Return True until the work that `finish_later` has taken over for this transaction has ended."""
+        return gtid in self._finishing
+
     def _finish(self, unfinished: Unfinished) -> None:
         try:
             if not self._node.run(retry_unfinished_gen(unfinished, self)):

@@ -56,12 +56,15 @@ class Coordinator:
     def ensure_gtid_gen(self, scope: Scope) -> OpGen[None]:
         """Assign the transaction a global id if it has none yet. Participants use the id to look up the outcome."""
         scope.check_active()
-        work = scope.work
-        if work.gtid:
+        if scope.work.gtid:
             return
         # To avoid conflicts, a read in a `@transactional` function may queue behind other transactions. This one is
         # about to lock rows in a database or a service, so it could end up waiting for a transaction that needs them.
         scope.buffer.forbid_queueing()
+        yield from self.assign_gtid_gen(scope.work)
+
+    def assign_gtid_gen(self, work: Work) -> OpGen[None]:
+        """Give `work` a global id. Unlike `ensure_gtid_gen`, this also works once its block has ended."""
         gtid, now_ms = yield from self.gtids.mint_gen()
         with self._gtid_lock:
             if not work.gtid:  # otherwise another task was faster, and participants may already know its gtid

@@ -21,7 +21,7 @@ import logging
 import threading
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from coordlib.api.context.scope import Scope
 from coordlib.api.transactions.agent import RecoveryAgent
@@ -29,8 +29,8 @@ from coordlib.api.transactions.locks import TransactionLocks
 from coordlib.errors import CoordError
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.pool import join
-from coordlib.operations.request import OpGen, RequestDriver
-from coordlib.operations.tasks import in_thread
+from coordlib.operations.request import Do, OpGen, RequestDriver
+from coordlib.operations.tasks import Patience, in_task, in_thread
 from coordlib.system.threads import DaemonThread
 from coordlib.txn.exports import LISTENERS
 from coordlib.txn.gtid import text_of
@@ -57,25 +57,32 @@ By then, the watchdog has cut every connection, so the transaction cannot send a
 
 
 def without_loop_gen(
-    scope: Scope, driver: RequestDriver, operation: OpGen[T], *, blocking_seconds: float = 0
+    scope: Scope,
+    driver: RequestDriver,
+    operation: OpGen[T],
+    *,
+    blocking_seconds: float = 0,
+    patience: Patience | None = None,
 ) -> OpGen[T]:
     """
     Wrap `operation` to run on a thread if a coroutine is ending the transaction, and all of its databases are blocking.
 
-    Otherwise, return `operation` unchanged. `blocking_seconds` is how long the event loop waits for that thread before
-    it lets other tasks run.
+    Args:
+        blocking_seconds: How long the event loop waits for that thread before it lets other tasks run.
+        patience: How long a cancellation waits for the operation, whether or not that runs on a thread.
     """
     participants = scope.work.participants
     if scope.loop is None or running_loop() is None:
         return operation
-    if not participants or needs_event_loop(participants):
-        return operation
-    return _in_thread_gen(driver, operation, blocking_seconds)
+    if participants and not needs_event_loop(participants):
+        return _step_gen(in_thread(driver, operation, blocking_seconds, patience))
+    if patience is not None:
+        return _step_gen(in_task(driver, operation, patience))
+    return operation
 
 
-def _in_thread_gen(driver: RequestDriver, operation: OpGen[T], blocking_seconds: float) -> OpGen[T]:
-    result: T = yield in_thread(driver, operation, blocking_seconds)
-    return result
+def _step_gen(step: Do) -> OpGen[Any]:
+    return (yield step)
 
 
 class StallMonitor:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
@@ -95,3 +96,67 @@ def test_a_failure_to_publish_is_logged_and_counted_and_spares_later_messages(ca
     errors = {each.labels["operation"]: each.value for each in samples if each.name.endswith("operation_errors_total")}
     assert (sent, errors) == (["ship"], {"transactions.publish": 1})
     assert "send_receipt could not be published" in caplog.text
+
+
+class Broker:
+    """Records the messages that it receives, and refuses connections until `is_up` is set."""
+
+    def __init__(self) -> None:
+        self.is_up = threading.Event()
+        self.received: list[object] = []
+
+    def send(self, name: str, library: str = "") -> None:
+        defer(name, partial(self._publish, name), library=library)
+
+    def _publish(self, name: str) -> None:
+        if not self.is_up.is_set():
+            raise ConnectionRefusedError
+        self.received.append((name, tenant.get()))
+
+
+def given_up(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [record.getMessage().split()[0] for record in caplog.records if record.levelname == "ERROR"]
+
+
+def test_messages_are_retried_in_order_with_their_variables_and_delay_no_other_library(
+    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    down, up = Broker(), Broker()
+    up.is_up.set()
+    with cluster.transaction():
+        token = tenant.set("acme")
+        down.send("chord", "celery")
+        tenant.reset(token)
+        up.send("mail")
+        cluster.on_commit(down.is_up.set)
+        defer("broken", lambda: 1 / 0, library="celery")
+        down.send("task", "celery")
+    assert up.received == [("mail", "public")]
+    until(lambda: len(down.received) == 2)
+    assert down.received == [("chord", "acme"), ("task", "public")]
+    assert given_up(caplog) == ["broken"]
+
+
+@pytest.mark.parametrize("bound", ["RETRY_FOR_MS", "MESSAGES_MAX"])
+def test_a_message_beyond_the_bounds_is_logged_as_an_error(
+    bound: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(f"coordlib.api.context.republishing.{bound}", 0)
+    with coordlib.local() as cluster:
+        with cluster.transaction():
+            Broker().send("invoice")
+        until(lambda: given_up(caplog))
+    assert given_up(caplog) == ["invoice"]
+
+
+def test_closing_makes_a_last_attempt_and_logs_what_is_left(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("coordlib.api.context.republishing.PAUSE_MS", 3_600_000)
+    down, recovered = Broker(), Broker()
+    with coordlib.local() as cluster:
+        with cluster.transaction():
+            down.send("invoice")
+            recovered.send("receipt")
+        recovered.is_up.set()
+    assert (recovered.received, given_up(caplog)) == ([("receipt", "public")], ["invoice"])

@@ -34,7 +34,7 @@ from coordlib.txn.outcomes import ALL_HIGHEST
 from coordlib.wire.messages import RequestKind
 from tests.support.clusters import entries, settled_entries
 from tests.support.forking import in_child
-from tests.support.programs import in_another_thread, service_of
+from tests.support.programs import in_another_thread, service_of, until
 from tests.support.resources import OnePhaseStore, Store, resolve_gen, run_recovery
 
 
@@ -280,7 +280,7 @@ def test_a_forked_child_cannot_use_the_transaction_of_its_parent(cluster: coordl
     assert stock.snapshot() == {"a": 1}
 
 
-def test_hooks_and_messages_that_an_interrupt_skips_are_logged(
+def test_hooks_that_an_interrupt_skips_are_logged_and_messages_are_still_published(
     cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     def interrupt() -> None:
@@ -292,9 +292,8 @@ def test_hooks_and_messages_that_an_interrupt_skips_are_logged(
         tx.on_commit(interrupt)
         defer("the receipt", lambda: seen.append("receipt"))
         tx.on_commit(lambda: seen.append("hook"))
-    assert seen == ["invoice"]
+    until(lambda: seen == ["invoice", "receipt"])
     assert [message for message in caplog.messages if "dropped" in message] == [
-        "the receipt is dropped, because an earlier hook was interrupted",
         "an on_commit hook is dropped, because an earlier hook was interrupted",
     ]
 
@@ -701,9 +700,7 @@ async def test_each_task_has_its_own_transaction(cluster: coordlib.AsyncCluster)
 
 
 @pytest.mark.parametrize("phase", ["block", "commit"])
-async def test_hooks_are_not_skipped_silently_if_a_task_is_cancelled_repeatedly(
-    phase: str, cluster: coordlib.AsyncCluster, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_hooks_run_even_if_a_task_is_cancelled_repeatedly(phase: str, cluster: coordlib.AsyncCluster) -> None:
     """Under anyio, a task is cancelled again at every `await`, including the one that releases its locks."""
     seen = []
 
@@ -724,8 +721,8 @@ async def test_hooks_are_not_skipped_silently_if_a_task_is_cancelled_repeatedly(
     task = asyncio.create_task(work())
     await asyncio.wait([task])
     assert task.cancelled()
-    warning = "an on_abort hook is dropped" if phase == "block" else "the hooks of a transaction are not called"
-    assert len(seen) + caplog.text.count(warning) == 1
+    await asyncio.to_thread(until, lambda: seen)
+    assert seen == ["aborted" if phase == "block" else "committed"]
 
 
 async def test_a_cancelled_task_rolls_back(cluster: coordlib.AsyncCluster) -> None:

@@ -129,6 +129,53 @@ def test_the_orm_joins_a_transaction_automatically(
     assert rows() == ["committed"]
 
 
+def fail_with_conflict() -> None:
+    raise coordlib.TransactionConflict("in a hook")
+
+
+@only_postgresql
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_hooks_error_is_raised_after_the_commit_unless_it_is_robust(
+    cluster: coordlib.Cluster, register: Register, is_async: bool
+) -> None:
+    register()
+    seen = []
+
+    def place() -> None:
+        with cluster.lock("stock"):
+            add("order")
+        with cluster.transaction() as tx:
+            tx.on_abort(lambda: seen.append("aborted"))
+        transaction.on_commit(lambda: 1 / 0, robust=True)
+        transaction.on_commit(lambda: seen.append("earlier"))
+        transaction.on_commit(fail_with_conflict)
+        transaction.on_commit(lambda: seen.append("skipped, as in Django"), robust=True)
+        cluster.on_commit(lambda: seen.append("ours"))
+
+    async def place_in_task() -> None:
+        await sync_to_async(place)()
+
+    transactional = cluster.transactional(retries=3)
+    with pytest.raises(coordlib.TransactionConflict, match="in a hook"):
+        (async_to_sync(transactional(place_in_task)) if is_async else transactional(place))()
+    assert (rows(), seen) == (["order"], ["earlier", "ours"])
+    assert not cluster.lock("stock").locked()
+
+
+@only_postgresql
+def test_a_hooks_error_is_only_logged_in_a_callee(cluster: coordlib.Cluster, register: Register) -> None:
+    register()
+    has_run = threading.Event()
+
+    def handle(_: object) -> None:
+        transaction.on_commit(fail_with_conflict)
+        transaction.on_commit(has_run.set)
+
+    with cluster.transaction():
+        services.call(cluster, handle)
+    assert has_run.wait(30)
+
+
 def test_atomic_is_a_savepoint_and_hooks_wait_for_the_decision(cluster: coordlib.Cluster, register: Register) -> None:
     register()
     hook_calls: list[object] = []
@@ -1245,23 +1292,17 @@ class TenantBackend(locmem.EmailBackend):  # type: ignore[misc]
 
 @only_postgresql
 @pytest.mark.usefixtures("tenant_middleware")
-def test_deferred_mail_needs_a_declaration_only_if_its_backend_is_not_djangos(
-    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("backend", [TenantBackend, locmem.EmailBackend])
+def test_a_callees_mail_needs_a_declaration_even_with_a_backend_for_tests(
+    cluster: coordlib.Cluster, backend: type[locmem.EmailBackend]
 ) -> None:
-    outbox: list[mail.EmailMessage] = []
-    monkeypatch.setattr(mail, "outbox", outbox, raising=False)
-
-    def send(backend: locmem.EmailBackend) -> None:
+    def send(_: object) -> None:
         current.tenant = "acme"
         with contextlib.suppress(UsageError):
-            backend.send_messages([mail.EmailMessage(type(backend).__name__, to=["a@example.com"])])
+            backend().send_messages([mail.EmailMessage("receipt", to=["a@example.com"])])
 
-    coordlib.defer_until_commit("django-mail")
     with pytest.raises(TransactionAborted, match="COORDLIB_THREAD_LOCALS"), cluster.transaction():
-        services.call(cluster, lambda _: send(TenantBackend()))
-    with cluster.transaction():
-        services.call(cluster, lambda _: send(locmem.EmailBackend()))
-    until(lambda: [message.subject for message in outbox] == ["EmailBackend"])
+        services.call(cluster, send)
 
 
 @only_postgresql
