@@ -18,7 +18,6 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 import coordlib
-from coordlib.integrations import queues
 from coordlib.testing.databases import MariaDBServer, MySQLServer, PostgreSQLServer
 from coordlib.testing.etcd import EtcdCluster
 from tests.support import suites
@@ -38,10 +37,6 @@ settings.load_profile("repeatable")
 
 # At the default threshold, a test that builds a large structure spends a third of its time collecting garbage.
 gc.set_threshold(10_000)
-
-# Collecting the tests imports the task queues, so whichever test first ran a callee would get a warning about them.
-for _library in queues.QUEUE_CLASSES:
-    queues.record_choice(_library, defers=False)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

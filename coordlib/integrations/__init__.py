@@ -9,7 +9,7 @@ This package is private, and has one module or folder for each library. It diffe
   functions are replaced, and with what.
 * `coordlib.frameworks` is the interface through which the core calls a framework. This package sits above the core.
 
-The ORMs are in `coordlib.databases`. The modules `views` and `queues` hold what several libraries share.
+The ORMs are in `coordlib.databases`. `views`, `queues` and `callees` hold what several libraries share.
 
 `coordlib.api` never imports this package. It only fires *triggers* at certain moments, and `TABLE` says what to set up
 then. The triggers are:
@@ -20,10 +20,10 @@ then. The triggers are:
 * `MAY_BE_CALLEE`, at any sign that this process may serve calls as part of another process's transaction;
 * `SERVING_CALL`, when it does serve such a call.
 
-Importing a module of this package only declares its patches. They are installed later, through `TABLE` or by
-`coordlib.defer_until_commit`. The modules are nevertheless *preloaded*, which means imported while the application
-starts. If they were imported at the first transaction, a deployment might have replaced the files by then, and the
-process would mix two versions of coordlib.
+Importing a module of this package only declares its patches. They are installed later, through `TABLE`, by
+`callees` or by `coordlib.defer_until_commit`. The modules are nevertheless *preloaded*, which means imported while the
+application starts. If they were imported at the first transaction, a deployment might have replaced the files by then,
+and the process would mix two versions of coordlib.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ from coordlib.system.triggers import CREATION, MAY_BE_CALLEE, SERVING_CALL, STAR
 
 if TYPE_CHECKING:
     # These modules are imported by name. Listing them lets a bundler such as PyInstaller find them.
-    from coordlib.integrations import dramatiq, flask, huey, hypercorn, orms, rq, uvicorn  # noqa: F401
+    from coordlib.integrations import callees, dramatiq, flask, huey, hypercorn, orms, rq, uvicorn  # noqa: F401
     from coordlib.integrations.celery import deferral, replacement, shutdown  # noqa: F401
     from coordlib.integrations.django import mail, views  # noqa: F401
     from coordlib.integrations.starlette import background, errors, threads  # noqa: F401
 
-__all__ = ["register"]
+__all__ = ["ADAPTERS", "MODULES", "register"]
 
 # Each row is (trigger, a library's module, our set-up function). The function is called the first time that the trigger
 # fires after the application has imported the library's module. It is written as "module:attribute", relative to this
@@ -78,6 +78,18 @@ TABLE: Final = (
     (SERVING_CALL, "transaction.interfaces", "queues:warn_of_commit_hooks"),
 )
 
+ADAPTERS: Final = {
+    "celery": "celery.deferral",
+    "rq": "rq",
+    "dramatiq": "dramatiq",
+    "huey": "huey",
+    "django-mail": "django.mail",
+}
+"""For each library, the module in this package whose patches, called `DEFERRAL`, hold back its tasks or mail."""
+
+MODULES: Final = {library: library for library in ADAPTERS} | {"django-mail": "django.core.mail"}
+"""For each of those libraries, the module that the application imports."""
+
 # The modules to preload in addition to those of `TABLE`. Each row is (a module of coordlib, the libraries' modules that
 # it needs). Ours is imported once the application has imported all of those.
 _ADAPTERS: Final = (
@@ -87,6 +99,7 @@ _ADAPTERS: Final = (
     ("databases.postgresql.psycopg2", ["psycopg2"]),
     ("databases.postgresql.resource", ["psycopg"]),
     ("databases.sqlalchemy.unregistered", ["sqlalchemy"]),
+    ("integrations.callees", ["coordlib"]),
     ("integrations.starlette.sessions", ["starlette", "sqlalchemy.orm"]),
 )
 
@@ -96,9 +109,10 @@ def register() -> None:
     task_detectors.append(is_task)
     for trigger, library, function in TABLE:
         trigger.add(library, partial(_call, library, function))
-    # Warn a callee that uses a task queue, unless it has said whether its tasks should wait for the commit.
-    for queue in ("celery", "dramatiq", "huey", "rq"):
-        SERVING_CALL.add(queue, partial(_call, queue, "queues:warn_if_undecided", queue))
+    for library, module in MODULES.items():
+        SERVING_CALL.add(module, partial(_call, library, "callees:defer_in_callees", library, ADAPTERS[library]))
+        MAY_BE_CALLEE.add(module, partial(_preload, f"integrations.{ADAPTERS[library]}", [module]))
+    SERVING_CALL.add("coordlib", partial(_call, "coordlib", "callees:note_first_call"))
     # Preload `_ADAPTERS` before the modules of `TABLE`. An ORM's adapter imports more of that ORM, possibly including a
     # module that a row of `TABLE` is waiting for.
     for our_module, libraries in _ADAPTERS:

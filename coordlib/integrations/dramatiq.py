@@ -2,8 +2,8 @@
 Holding back Dramatiq's messages until the transaction that sends them has committed.
 
 Otherwise, a worker could run a task before the transaction's rows are visible, or even if it aborts.
-`coordlib.defer_until_commit("dramatiq")` installs the patches in this module. A message that is sent in a transaction
-is then deferred: it is published to the broker after the commit, and dropped after an abort.
+Such a message is deferred: it is published to the broker after the commit, and dropped after an abort. `queues` says
+in which transactions that happens.
 
 The broker's middleware still runs when the application sends the message, because it may reject the message, or add
 values of the current request to it, such as the tenant. It is skipped when we publish the message, so that it does not
@@ -27,6 +27,7 @@ from coordlib.patches import Function, Library, PatchSet, When
 
 __all__ = ["DEFERRAL"]
 
+_NAME: Final = "dramatiq"
 DEFERRAL: Final = PatchSet(Library("Dramatiq", "1.17 to 2.2"), When.DEFERRAL)
 
 _publishing_id: Final[ContextVar[str | None]] = ContextVar("coordlib_dramatiq_message", default=None)
@@ -36,7 +37,7 @@ _publishing_id: Final[ContextVar[str | None]] = ContextVar("coordlib_dramatiq_me
 @DEFERRAL.wrapper("dramatiq", "Broker.enqueue", reason="Defers a message, in every subclass.", in_subclasses=True)
 def _wrap_enqueue(enqueue: Function) -> Function:
     def enqueue_or_defer(broker: Broker, /, message: Message[Any], *arguments: Any, **options: Any) -> Any:
-        if not should_defer(broker):
+        if not should_defer(_NAME, broker):
             return enqueue(broker, message, *arguments, **options)
         _warn_of_custom_middleware(broker, message)
         message = message.copy()
@@ -49,7 +50,7 @@ def _wrap_enqueue(enqueue: Function) -> Function:
                 enqueue(broker, Message.decode(data), *arguments, **options)
 
         # The ids are those of the tasks whose results cannot arrive before the commit. See `_wrap_get_result`.
-        defer(message.actor_name, publish, [message.message_id, *_following_ids(message.options)])
+        defer(message.actor_name, publish, [message.message_id, *_following_ids(message.options)], library=_NAME)
         broker.emit_after("enqueue", message, options.get("delay"))
         return message
 

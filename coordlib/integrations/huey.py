@@ -1,5 +1,5 @@
 """
-Holding back huey's tasks until the transaction that sends them commits. `coordlib.defer_until_commit` installs this.
+Holding back huey's tasks until the transaction that sends them commits. `queues` says in which transactions.
 
 Such a task is deferred: it is written to huey's storage after the commit, and dropped after an abort. huey still
 serialises it when the application sends it. The storage sees nothing but bytes, so one patch notes which task is being
@@ -21,11 +21,12 @@ from typing import Any, Final
 from huey.api import Huey, Result, ResultGroup, Task
 
 from coordlib.api.context.deferral import check_not_deferred, defer, is_deferring
-from coordlib.integrations.queues import check_poll, setting, should_defer
+from coordlib.integrations.queues import check_poll, refuse_waits_for, running_eagerly, setting, should_defer
 from coordlib.patches import Function, Library, PatchSet, When
 
 __all__ = ["DEFERRAL"]
 
+_NAME: Final = "huey"
 DEFERRAL: Final = PatchSet(Library("huey", "2.5 to 3.5"), When.DEFERRAL)
 
 _sending: Final[ContextVar[Task | None]] = ContextVar("coordlib_huey_task", default=None)
@@ -35,9 +36,15 @@ _sending: Final[ContextVar[Task | None]] = ContextVar("coordlib_huey_task", defa
 @DEFERRAL.wrapper("huey.api", "Huey.enqueue", "Huey.add_schedule", reason="Notes which task is being sent.")
 def _wrap_send(send: Function) -> Function:
     def send_task(huey: Huey, /, task: Task, *arguments: Any, **options: Any) -> Any:
-        deferred_task = task if should_defer(huey) else None
+        deferred_task = task if should_defer(_NAME, huey) else None
         with setting(_sending, deferred_task):
-            return send(huey, task, *arguments, **options)
+            # For a group or a chord, huey calls this method again with each task.
+            if not huey.immediate or not isinstance(deferred_task, Task):
+                return send(huey, task, *arguments, **options)
+            with running_eagerly():
+                result = send(huey, task, *arguments, **options)
+            refuse_waits_for(_task_ids(task))
+            return result
 
     return send_task
 
@@ -54,7 +61,7 @@ def _wrap_store(store: Function) -> Function:
         task = _sending.get()
         if task is None or not is_deferring():
             return store(*arguments, **options)
-        defer(task.name, partial(store, *arguments, **options), list(_task_ids(task)))
+        defer(task.name, partial(store, *arguments, **options), list(_task_ids(task)), library=_NAME)
         return None
 
     return store_or_defer
@@ -74,8 +81,8 @@ def _task_ids(task: Task) -> Iterator[str]:
 def _wrap_revoke(revoke: Function) -> Function:
     def revoke_or_defer(huey: Huey, /, *arguments: Any, **options: Any) -> None:
         # In immediate mode, huey runs a task as soon as it is sent, so a revocation has to apply at once too.
-        if should_defer(huey) and not huey.immediate:
-            defer("huey.revoke", partial(revoke, huey, *arguments, **options))
+        if should_defer(_NAME, huey) and not huey.immediate:
+            defer("huey.revoke", partial(revoke, huey, *arguments, **options), library=_NAME)
         else:
             revoke(huey, *arguments, **options)
 
@@ -85,9 +92,9 @@ def _wrap_revoke(revoke: Function) -> Function:
 @DEFERRAL.wrapper("huey.api", "Huey.restore", "Huey.restore_all", reason="Defers the change until the commit.")
 def _wrap_restore(restore: Function) -> Function:
     def restore_or_defer(huey: Huey, /, *arguments: Any, **options: Any) -> Any:
-        if not should_defer(huey) or huey.immediate:
+        if not should_defer(_NAME, huey) or huey.immediate:
             return restore(huey, *arguments, **options)
-        defer("huey.restore", partial(restore, huey, *arguments, **options))
+        defer("huey.restore", partial(restore, huey, *arguments, **options), library=_NAME)
         # huey's own method returns whether there was a revocation to remove, so work that out in advance. The argument
         # is passed by position, because `restore` and `restore_all` have different names for it.
         return huey.is_revoked(*arguments, *options.values())

@@ -6,13 +6,13 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from importlib import import_module
-from typing import Final, Literal, TypeVar, overload
+from typing import Literal, TypeVar, overload
 
 from coordlib import patches
 from coordlib.api.context.independence import IndependentBlock
 from coordlib.errors import ConfigError, UsageError
 from coordlib.frameworks import independent_aliases
-from coordlib.integrations import queues
+from coordlib.integrations import ADAPTERS, queues
 from coordlib.patches.thread_pools import independent_executors
 from coordlib.system import fork
 
@@ -20,15 +20,6 @@ __all__ = ["defer_until_commit", "independent"]
 
 T = TypeVar("T")
 LibraryName = Literal["celery", "rq", "dramatiq", "huey", "django-mail"]
-
-ADAPTERS: Final = {
-    "celery": "celery.deferral",
-    "rq": "rq",
-    "dramatiq": "dramatiq",
-    "huey": "huey",
-    "django-mail": "django.mail",
-}
-"""For each library, the module in this package whose patches, called `DEFERRAL`, hold back its tasks or mail."""
 
 
 def defer_until_commit(library: LibraryName, /, *others: LibraryName) -> None:
@@ -39,12 +30,15 @@ def defer_until_commit(library: LibraryName, /, *others: LibraryName) -> None:
 
         coordlib.defer_until_commit("celery", "django-mail")
 
+    This is for the transactions that this process begins. A callee's tasks and mail always wait for the commit.
+
     It applies to all of a library's applications, queues and backends in this process, whenever they were created,
     except for what you mark with `coordlib.independent`. Nothing changes outside a transaction.
 
     A message is serialised at once, so the sender still gets its id and any serialisation error. It then waits in
-    memory, and is lost if the process is killed or the broker is down. A failure to publish it is logged, and does not
-    undo the commit. Waiting for a task's result inside its transaction raises `UsageError`.
+    memory, and is lost if the process is killed. While the broker is down, it is retried for up to an hour, so it may
+    arrive twice or out of order. A message that is given up is logged as an error, and does not undo the commit.
+    Waiting for a task's result inside its transaction raises `UsageError`, even if the task is eager.
 
     This function is experimental: it may change in any minor release.
 
@@ -69,7 +63,7 @@ def defer_until_commit(library: LibraryName, /, *others: LibraryName) -> None:
             raise ConfigError(f"cannot defer {name!r}: {error}. Install that library, or leave it out") from error
     for name, adapter in adapters.items():
         adapter.DEFERRAL.install()
-        queues.record_choice(name, defers=True)
+        queues.defer_in_initiators(name)
     patches.check()  # raises ConfigError if a necessary patch does not fit the installed library
 
 

@@ -1,39 +1,41 @@
 """
 What the adapters for Celery, Dramatiq, huey and RQ have in common.
 
-A task that is sent inside a transaction would normally be published at once, and so would survive an abort. The
-application makes a *choice* about that for each library:
+A task that is sent inside a transaction would normally be published at once, and so would survive an abort. Instead, it
+is *deferred*, which means that it waits for the commit:
 
-* With `coordlib.defer_until_commit`, the library's tasks are *deferred*, which means that they wait for the commit.
-* With `coordlib.independent`, it marks a queue or a class of queues, whose tasks are then sent at once on purpose.
+* always in a callee, whose own commit is only provisional (see `callees`);
+* in an initiator, if the application has passed the library to `coordlib.defer_until_commit`.
 
-This module records those choices, and the adapters ask `should_defer` about each task. It also warns if a process joins
-other processes' transactions without having made a choice.
+With `coordlib.independent`, the application marks a queue or a class of queues whose tasks are sent at once on purpose.
+This module records those choices, and the adapters ask `should_defer` about each task.
 
-No library is deferred by default, because that would patch libraries that the application has not named.
+An *eager* task runs at once in the sender's process, as is usual in tests. It is not deferred, but its sender is
+refused whatever it would be refused with a real queue.
 """
 
 from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from typing import Final, TypeVar
 
-from coordlib.api.context.deferral import check_not_deferred, deferring_scope, is_deferring
+from coordlib.api.context.deferral import check_not_deferred, deferring_scope
+from coordlib.api.context.scope import Scope, ScopeRole
 
 __all__ = [
-    "QUEUE_CLASSES",
     "check_poll",
-    "has_choice",
-    "is_deferred",
+    "defer_in_initiators",
+    "is_in_eager_task",
     "mark_as_independent",
-    "record_choice",
+    "refuse_waits_for",
+    "running_eagerly",
+    "scope_deferring",
     "setting",
     "should_defer",
-    "warn_if_undecided",
     "warn_of_commit_hooks",
     "warn_of_early_step",
 ]
@@ -42,53 +44,32 @@ T = TypeVar("T")
 
 log = logging.getLogger("coordlib")
 
-QUEUE_CLASSES: Final = {"celery": "Celery", "dramatiq": "Broker", "huey": "Huey", "rq": "Queue"}
+_QUEUE_CLASSES: Final = {"celery": "Celery", "dramatiq": "Broker", "huey": "Huey", "rq": "Queue"}
 """For each library, the class whose instances and subclasses `coordlib.independent` can mark."""
 
 # The attribute that marks a queue or a class as independent. We do not keep a set of marked objects, because instances
 # must inherit the mark of their class, and because a set would confuse two RQ queues that have the same name.
 _MARK: Final = "_coordlib_is_independent"
 
-_defers_by_library: Final[dict[str, bool]] = {}  # has an entry for each library with a choice
+_deferred_in_initiators: Final[set[str]] = set()  # the libraries that were passed to `defer_until_commit`
 _early_steps: Final[set[str]] = set()  # the methods that `warn_of_early_step` has already reported
+_is_eager: Final = ContextVar("coordlib_eager_task", default=False)
 
 
-def record_choice(library: str, *, defers: bool) -> None:
-    """Record the application's choice for `library`. Marking one queue as independent does not undo a deferral."""
-    _defers_by_library[library] = defers or is_deferred(library)
-
-
-def is_deferred(library: str) -> bool:
-    """Return True if the application has passed `library` to `coordlib.defer_until_commit`."""
-    return _defers_by_library.get(library, False)
-
-
-def has_choice(library: str) -> bool:
-    return library in _defers_by_library
+def defer_in_initiators(library: str) -> None:
+    _deferred_in_initiators.add(library)
 
 
 def mark_as_independent(target: object) -> bool:
     """Mark a queue or a class of queues, so that its tasks are never deferred. Return False if `target` is neither."""
-    for library, class_name in QUEUE_CLASSES.items():
+    for library, class_name in _QUEUE_CLASSES.items():
         # If the library has not been imported, `base` is an empty tuple, which no class or instance matches.
         base = getattr(sys.modules.get(library), class_name, ())
         is_subclass = isinstance(target, type) and issubclass(target, base)
         if is_subclass or isinstance(target, base):
             setattr(target, _MARK, True)
-            record_choice(library, defers=False)
             return True
     return False
-
-
-def warn_if_undecided(library: str) -> None:
-    if not has_choice(library):
-        log.warning(
-            "this process joins transactions and has imported %(library)s, whose tasks are sent before the commit "
-            'and survive an abort. Call coordlib.defer_until_commit("%(library)s") at start-up to hold them back, '
-            "or coordlib.independent(%(library)s.%(class)s) if that is intended",
-            {"library": library, "class": QUEUE_CLASSES[library]},
-            extra={"event": "transaction.undeferred-queue"},
-        )
 
 
 def warn_of_commit_hooks() -> None:
@@ -120,9 +101,34 @@ def warn_of_early_step(owner: type, method: str, task_name: str) -> None:
         )
 
 
-def should_defer(queue: object) -> bool:
-    """Return True if a task that is sent to `queue` now has to wait for a commit."""
-    return is_deferring() and not getattr(queue, _MARK, False)
+def scope_deferring(library: str) -> Scope | None:
+    """Return the transaction whose commit the caller's messages for `library` have to wait for, if there is one."""
+    scope = deferring_scope()
+    if scope is None or (scope.role is ScopeRole.INITIATOR and library not in _deferred_in_initiators):
+        return None
+    return scope
+
+
+def should_defer(library: str, queue: object) -> bool:
+    """Return True if a task that is sent to `queue` of `library` now has to wait for a commit."""
+    return scope_deferring(library) is not None and not getattr(queue, _MARK, False)
+
+
+def running_eagerly() -> AbstractContextManager[None]:
+    """Return a context manager for a block in which a library runs an eager task."""
+    return setting(_is_eager, True)
+
+
+def is_in_eager_task() -> bool:
+    """Return True if the caller would really run in a worker, where it could wait for the tasks that it sends."""
+    return _is_eager.get()
+
+
+def refuse_waits_for(eager_task_ids: Iterable[str]) -> None:
+    """Refuse to let the transaction wait for these eager tasks, as if they had been deferred."""
+    scope = deferring_scope()
+    if scope is not None and not is_in_eager_task():
+        scope.hooks.task_ids.update(eager_task_ids)
 
 
 def check_poll(task_id: str) -> None:

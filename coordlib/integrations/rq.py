@@ -1,5 +1,5 @@
 """
-Holding back RQ's jobs until the transaction that queues them commits. `coordlib.defer_until_commit` installs this.
+Holding back RQ's jobs until the transaction that queues them commits. `queues` says in which transactions.
 
 A job is a record in Redis, which the application may still read and change after queueing it. Until the commit, the job
 is *held*: a copy in memory stands in for that record, so that an abort leaves nothing behind.
@@ -11,8 +11,8 @@ After `_HeldJob` and its helpers, the module has three groups of patches:
 3. Those that redirect the methods of a held job to its copy.
 
 Each `_wrap_*` function receives one of RQ's methods, and returns its replacement. A `Scope` is coordlib's state of the
-caller's transaction. `Scope.refuse` prevents the commit, and returns the error to raise. `should_defer` is true in a
-transaction, unless the application has exempted the queue, or its whole class, with `coordlib.independent`.
+caller's transaction. `Scope.refuse` prevents the commit, and returns the error to raise. `should_defer` is true in such
+a transaction, unless the application has exempted the queue, or its whole class, with `coordlib.independent`.
 
 A withdrawal is not deferred, because the job would stay visible, and "cancel it, then schedule one if there is none"
 would commit with no job at all.
@@ -32,14 +32,22 @@ from rq.job import Job, JobStatus
 from rq.queue import EnqueueData, Queue
 from rq.utils import now
 
-from coordlib.api.context.deferral import check_not_deferred, defer, deferring_scope, is_deferring
+from coordlib.api.context.deferral import check_not_deferred, defer, is_deferring
 from coordlib.api.context.scope import Scope
-from coordlib.integrations.queues import check_poll, should_defer
+from coordlib.integrations.queues import (
+    check_poll,
+    is_in_eager_task,
+    refuse_waits_for,
+    running_eagerly,
+    scope_deferring,
+    should_defer,
+)
 from coordlib.patches import Function, Library, PatchSet, PrivateName, When
 from coordlib.system import fork
 
 __all__ = ["DEFERRAL"]
 
+_NAME: Final = "rq"
 DEFERRAL: Final = PatchSet(Library("RQ", "2.0 to 3.1"), When.DEFERRAL)
 COMMIT_MODE: Final = PrivateName(
     Library("django-rq", "4.2"),
@@ -111,7 +119,7 @@ _jobs_by_scope: Final[WeakKeyDictionary[Scope, dict[str, _HeldJob]]] = WeakKeyDi
 
 def _held_jobs() -> dict[str, _HeldJob]:
     """Return the jobs that the current transaction is holding, by id."""
-    scope = deferring_scope()
+    scope = scope_deferring(_NAME)
     if scope is None:
         return {}
     return _jobs_by_scope.setdefault(scope, {})
@@ -136,16 +144,16 @@ def _hold(job: Job, status: JobStatus, send: Callable[[Job], object], *, is_uniq
     if is_unique and (job.id in _held_jobs() or job.exists(job.id, job.connection)):
         raise exceptions.DuplicateJobError(f"Job with ID '{job.id}' already exists")
     held = _HeldJob(job, status, send)
-    defer(str(job.func_name), held.publish, ids=[job.id])
+    defer(str(job.func_name), held.publish, ids=[job.id], library=_NAME)
     _held_jobs()[job.id] = held
     return job
 
 
 def _check_no_pipeline(pipeline: object) -> None:
     """Raise an error if a job that has to be held is being queued through a Redis pipeline."""
-    if pipeline is None:
+    if pipeline is None or is_in_eager_task():
         return
-    scope = deferring_scope()
+    scope = scope_deferring(_NAME)
     if scope is not None:
         raise scope.refuse(
             "needs-commit",
@@ -167,10 +175,14 @@ def _has_unmet_dependencies(job: Job) -> bool:
 @DEFERRAL.wrapper("rq.queue", "Queue.enqueue_job", reason="Defers jobs.")
 def _wrap_enqueue(enqueue: Function) -> Function:
     def enqueue_job(queue: Queue, /, job: Job, pipeline: object = None, *arguments: Any, **options: Any) -> Any:
-        # A queue with `is_async=False` runs the job at once in this process, so there is nothing to hold.
-        if not should_defer(queue) or not queue.is_async:
+        if not should_defer(_NAME, queue):
             return enqueue(queue, job, pipeline, *arguments, **options)
         _check_no_pipeline(pipeline)
+        if not queue.is_async:  # the job is eager, so there is nothing to hold
+            with running_eagerly():
+                job = enqueue(queue, job, pipeline, *arguments, **options)
+            refuse_waits_for([job.id])
+            return job
         job.origin = queue.name
         if _has_unmet_dependencies(job):
             status = JobStatus.DEFERRED  # in RQ, this means waiting for other jobs, not for the commit
@@ -191,8 +203,8 @@ def _wrap_enqueue_many(enqueue: Function) -> Function:
     def enqueue_many(
         queue: Queue, /, job_datas: Iterable[EnqueueData], pipeline: object = None, *arguments: Any, **options: Any
     ) -> Any:
-        scope = deferring_scope()
-        if scope is None or not should_defer(queue) or not queue.is_async:
+        scope = scope_deferring(_NAME)
+        if scope is None or not should_defer(_NAME, queue):
             return enqueue(queue, job_datas, pipeline, *arguments, **options)
         # `group_id` is the only further parameter that we know. It may be given by position or by name.
         group_id = arguments[0] if arguments else options.pop("group_id", None)
@@ -220,7 +232,7 @@ def _wrap_schedule(schedule: Function) -> Function:
     def schedule_job(
         queue: Queue, /, job: Job, datetime: datetime, pipeline: object = None, *arguments: Any, **options: Any
     ) -> Any:
-        if not should_defer(queue):
+        if not should_defer(_NAME, queue):
             return schedule(queue, job, datetime, pipeline, *arguments, **options)
         _check_no_pipeline(pipeline)
 
@@ -236,14 +248,14 @@ def _wrap_schedule(schedule: Function) -> Function:
 def _wrap_requeue(requeue: Function) -> Function:
     def requeue_or_defer(registry: Any, /, job_or_id: Job | str, *arguments: Any, **options: Any) -> Any:
         # A registry knows only the name of its queue, so only an exemption of the whole class `Queue` can apply.
-        if not should_defer(Queue):
+        if not should_defer(_NAME, Queue):
             return requeue(registry, job_or_id, *arguments, **options)
         job = job_or_id
         if not isinstance(job, Job):
             job = registry.job_class.fetch(job, connection=registry.connection, serializer=registry.serializer)
         if job not in registry:
             raise exceptions.InvalidJobOperation
-        defer(str(job.func_name), partial(requeue, registry, job, *arguments, **options), ids=[job.id])
+        defer(str(job.func_name), partial(requeue, registry, job, *arguments, **options), ids=[job.id], library=_NAME)
         return job
 
     return requeue_or_defer
@@ -261,7 +273,7 @@ def _wrap_enqueue_call(enqueue: Function) -> Function:
     # mode the sender would always get None. In the second, the job could be sent before the outcome is known. So we
     # bypass both modes with django-rq's `original_enqueue_call`, and the patches above then hold the job.
     def enqueue_call(queue: Any, /, *arguments: Any, **options: Any) -> Any:
-        if is_deferring() and not _waits_for_atomic_block(queue):
+        if scope_deferring(_NAME) is not None and not _waits_for_atomic_block(queue):
             return queue.original_enqueue_call(*arguments, **options)
         return enqueue(queue, *arguments, **options)
 
@@ -298,8 +310,8 @@ def _check_withdrawal(queue: object, job: Job | str, connection: Any, pipeline: 
     # or remove the ids of jobs that no longer exist.
     if pipeline is not None:
         return
-    scope = deferring_scope()
-    if scope is None or not should_defer(queue):
+    scope = scope_deferring(_NAME)
+    if scope is None or not should_defer(_NAME, queue):
         return
     job_id = job.id if isinstance(job, Job) else job
     if job_id in _held_jobs() or Job.exists(job_id, connection):
@@ -349,6 +361,17 @@ def _redirect_if_held(held_method: Function, rq_method: Function) -> Function:
     return call
 
 
+def _redirect_if_held_else_refuse_wait(held_method: Function, rq_method: Function) -> Function:
+    """Like `_redirect_if_held`, but also refuse to wait for a job that is eager or is being requeued."""
+
+    def check_and_wait(job: Job, /, timeout: int = 0, *arguments: Any, **options: Any) -> Any:
+        if timeout:
+            check_not_deferred(job.id)
+        return rq_method(job, timeout, *arguments, **options)
+
+    return _redirect_if_held(held_method, check_and_wait)
+
+
 def _redirect_if_held_else_check(held_method: Function, rq_method: Function) -> Function:
     """Like `_redirect_if_held`, but check that a job which is not held may be withdrawn."""
 
@@ -375,7 +398,9 @@ _declare_job_methods(
     [_HeldJob.get_status, _HeldJob.get_meta, _HeldJob.refresh, _HeldJob.save, _HeldJob.save_meta],
     reason="Uses the copy in memory while the job waits for the commit.",
 )
-_declare_job_methods(_redirect_if_held, [_HeldJob.latest_result], reason="Refuses to wait for a deferred job.")
+_declare_job_methods(
+    _redirect_if_held_else_refuse_wait, [_HeldJob.latest_result], reason="Refuses to wait for a deferred job."
+)
 _declare_job_methods(
     _redirect_if_held_else_check,
     [_HeldJob.cancel, _HeldJob.delete],

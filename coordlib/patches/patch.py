@@ -56,7 +56,7 @@ class When(Enum):
     BRANCH = "branch"  # on one connection, while it takes part in a transaction
     CALLEE = "callee"  # when the process prepares to take part in the transactions of its callers
     CALLER = "caller"  # when the middleware for an HTTP client is created
-    DEFERRAL = "deferral"  # when the library is named in `defer_until_commit()`
+    DEFERRAL = "deferral"  # when the library is named in `defer_until_commit()`, or a callee has imported it
     CHECK = "check"  # when `testing.report_effects()` is called
 
 

@@ -128,7 +128,7 @@ HANDLERS: dict[str, Callable[[], Any]] = {
     "Redis:lock": lambda: cache.lock("door").acquire(blocking=False),
     "Redis:pipeline": lambda: cache.pipeline().set("a", 1).execute(),
     "Redis:rq": lambda: rq.Queue(connection=cache).push_job_id("job"),
-    "defer_until_commit:huey": lambda: task("x"),
+    ":huey": lambda: task("x"),
     "outside the transaction:mail": lambda: in_thread(lambda: send_mail("", "", "a@a", ["b@b"])),
     ":reads": lambda: (Path("file").read_text(), cache.get("a"), client.get(URL)),
     ":existing": lambda: os.makedirs("tree", exist_ok=True),
@@ -193,7 +193,6 @@ def make_clients() -> dict[str, Any]:
         COORDLIB_DATABASES={},
         COORDLIB_PATHS=[f"/{name}" for name in HANDLERS],
     )
-    coordlib.defer_until_commit("django-mail", "rq")
     flask_app = flask.Flask(__name__)
     flask_app.post("/<name>")(handle)
     starlette_app = Starlette(routes=[Route("/{name}", endpoint, methods=["POST"])])

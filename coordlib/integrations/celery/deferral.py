@@ -1,5 +1,5 @@
 """
-Holding back Celery's tasks until the transaction that sends them commits. `coordlib.defer_until_commit` installs this.
+Holding back Celery's tasks until the transaction that sends them commits. `queues` says in which transactions.
 
 Such a task is deferred: it is published after the commit, and dropped after an abort. Sending a task passes through
 `Task.apply_async`, `Celery.send_task` and kombu's `Producer.publish`. We only defer the last step, in which kombu
@@ -28,19 +28,29 @@ from inspect import isfunction
 from typing import Any, Final, NamedTuple
 
 from celery import Celery, Task, exceptions
-from celery.result import ResultSet
+from celery.result import AsyncResult, ResultSet
 from kombu.connection import Connection
 from kombu.serialization import registry
 
-from coordlib.api.context.deferral import check_not_deferred, defer, deferring_scope, is_deferring
+from coordlib.api.context.deferral import check_not_deferred, defer, is_deferring
 from coordlib.api.context.independence import IndependentBlock
 from coordlib.errors import UsageError
 from coordlib.integrations.celery.replacement import CELERY
-from coordlib.integrations.queues import check_poll, setting, should_defer, warn_of_early_step
+from coordlib.integrations.queues import (
+    check_poll,
+    is_in_eager_task,
+    refuse_waits_for,
+    running_eagerly,
+    scope_deferring,
+    setting,
+    should_defer,
+    warn_of_early_step,
+)
 from coordlib.patches import Function, PatchSet, When
 
 __all__ = ["DEFERRAL"]
 
+_NAME: Final = "celery"
 DEFERRAL: Final = PatchSet(CELERY, When.DEFERRAL)
 
 
@@ -67,6 +77,47 @@ _UNIQUE_TASK_MODULES: Final = ("celery_once.tasks", "celery_singleton.singleton"
 _REVOCATIONS: Final = ("revoke", "revoke_by_stamped_headers", "terminate")
 # The keys under which a task's options or a signature may hold the ids of further tasks.
 _SIGNATURE_KEYS: Final = ("options", "chain", "chord", "link", "link_error", "tasks", "header", "body")
+_NO_REPLY: Final = (
+    "a task is only revoked after the commit, so the workers cannot reply before that. Do not wait for them, or revoke "
+    "it in `with coordlib.independent():` to do so at once"
+)
+_EAGER_REASON: Final = "Notes the ids of eager tasks, so that waiting for them is refused too."
+
+
+# This comes before the next patch, which must find `Task.apply_async` in its final form.
+@DEFERRAL.wrapper("celery.app.task", "Task.apply_async", reason=_EAGER_REASON, is_essential=False)
+@DEFERRAL.wrapper(
+    "celery.canvas",
+    "_chain.apply_async",
+    "group.apply_async",
+    "_chord.apply_async",
+    reason=_EAGER_REASON,
+    is_essential=False,
+)
+def _wrap_eager_apply(apply: Function) -> Function:
+    def apply_async(work: Any, /, *arguments: Any, **options: Any) -> Any:
+        if not is_deferring() or not should_defer(_NAME, work.app) or not work.app.conf.task_always_eager:
+            return apply(work, *arguments, **options)
+        # Celery itself waits for the steps of an eager chain or chord, so record the ids only afterwards.
+        with running_eagerly():
+            result = apply(work, *arguments, **options)
+        # With a real queue, Celery does not wait for an ignored result, so there would be nothing to refuse.
+        is_ignored = isinstance(work, Task) and options.get("ignore_result", work.ignore_result)
+        if not is_ignored:
+            refuse_waits_for(_result_ids(result))
+        return result
+
+    return apply_async
+
+
+def _result_ids(result: object) -> Iterator[str]:
+    """Yield the ids of the tasks that `result` stands for, including the earlier ones of a chain."""
+    if isinstance(result, ResultSet):
+        for member in result.results:
+            yield from _result_ids(member)
+    elif isinstance(result, AsyncResult):
+        yield result.id
+        yield from _result_ids(result.parent)
 
 
 @DEFERRAL.wrapper(
@@ -82,7 +133,7 @@ def _wrap_apply_async(apply: Function) -> Function:
     takes_lock = apply.__module__ in _UNIQUE_TASK_MODULES
 
     def apply_async(task: Any, /, *arguments: Any, **options: Any) -> Any:
-        scope = deferring_scope()
+        scope = scope_deferring(_NAME)
         if scope is None:
             return apply(task, *arguments, **options)
         if _is_retry(task, options):
@@ -90,8 +141,7 @@ def _wrap_apply_async(apply: Function) -> Function:
             # `on_commit`, and the abort would drop it.
             with IndependentBlock():
                 return apply(task, *arguments, **options)
-        # With `task_always_eager`, Celery runs the task at once in this process, so an abort cannot drop it.
-        if takes_lock and should_defer(task.app) and not task.app.conf.task_always_eager:
+        if takes_lock and should_defer(_NAME, task.app) and not is_in_eager_task():
             raise scope.refuse(
                 "needs-commit",
                 f"the unique task {task.name} cannot be queued in a transaction, because an abort would drop the task "
@@ -119,13 +169,13 @@ def _is_retry(task: Any, options: dict[str, Any]) -> bool:
 def _wrap_send_task(send: Function) -> Function:
     def send_task(app: Celery, /, name: str, *arguments: Any, **options: Any) -> Any:
         task = options.get("task_type")  # None if the application sends the task by its name
-        if is_deferring() and task is not None:
+        if scope_deferring(_NAME) is not None and task is not None:
             if _is_retry(task, options):
                 with IndependentBlock():
                     return send(app, name, *arguments, **options)
-            if should_defer(app):
+            if should_defer(_NAME, app):
                 _warn_of_overrides(task)
-        deferred_task = _OutgoingTask(app, name, options) if should_defer(app) else None
+        deferred_task = _OutgoingTask(app, name, options) if should_defer(_NAME, app) else None
         with setting(_sending, deferred_task):
             return send(app, name, *arguments, **options)
 
@@ -166,7 +216,7 @@ def _wrap_publish(publish: Function) -> Function:
         # Record the ids, so that waiting for their results can be refused. A `task-sent` event has no correlation id.
         task_id = options.get("correlation_id")
         ids = [task_id, *_task_ids(task.options)] if task_id else []
-        defer(task.name, publish_now, ids)
+        defer(task.name, publish_now, ids, library=_NAME)
         return None
 
     return publish_or_defer
@@ -199,19 +249,28 @@ def _task_ids(part: object) -> Iterator[str]:
 @DEFERRAL.wrapper("celery.app.control", "Control.broadcast", reason="Defers revocations.")
 def _wrap_broadcast(broadcast: Function) -> Function:
     def broadcast_or_defer(control: Any, /, command: str, arguments: object = None, *rest: Any, **options: Any) -> Any:
-        scope = deferring_scope()
-        if scope is None or command not in _REVOCATIONS or not should_defer(control.app):
+        scope = scope_deferring(_NAME)
+        if scope is None or command not in _REVOCATIONS or not should_defer(_NAME, control.app):
             return broadcast(control, command, arguments, *rest, **options)
         if options.get("reply"):
-            raise scope.refuse(
-                "needs-commit",
-                "a task is only revoked after the commit, so the workers cannot reply before that. Do not wait for "
-                "them, or revoke it in `with coordlib.independent():` to do so at once",
-            )
-        defer("celery.revoke", partial(broadcast, control, command, deepcopy(arguments), *rest, **options))
+            raise scope.refuse("needs-commit", _NO_REPLY)
+        defer(
+            "celery.revoke", partial(broadcast, control, command, deepcopy(arguments), *rest, **options), library=_NAME
+        )
         return None
 
     return broadcast_or_defer
+
+
+@DEFERRAL.wrapper("celery.result", "EagerResult.revoke", reason="Refuses to wait for a revocation.", is_essential=False)
+def _wrap_eager_revoke(revoke: Function) -> Function:
+    def check_and_revoke(result: Any, /, *arguments: Any, **options: Any) -> Any:
+        scope = scope_deferring(_NAME)
+        if scope is not None and options.get("wait") and result.id in scope.hooks.task_ids:
+            raise scope.refuse("needs-commit", _NO_REPLY)
+        return revoke(result, *arguments, **options)
+
+    return check_and_revoke
 
 
 @DEFERRAL.wrapper(
@@ -224,8 +283,8 @@ def _wrap_broadcast(broadcast: Function) -> Function:
 )
 def _wrap_chord(record: Function) -> Function:
     def record_or_defer(backend: Any, /, *arguments: Any, **options: Any) -> None:
-        if should_defer(backend.app):
-            defer("celery.chord", partial(record, backend, *arguments, **options))
+        if should_defer(_NAME, backend.app):
+            defer("celery.chord", partial(record, backend, *arguments, **options), library=_NAME)
         else:
             record(backend, *arguments, **options)
 
@@ -239,7 +298,12 @@ def _wrap_chord(record: Function) -> Function:
     "celery.result", "AsyncResult.get", "ResultSet.iter_native", reason="Refuses to wait for a deferred task."
 )
 @DEFERRAL.wrapper(
-    "celery.result", "AsyncResult.wait", reason="Refuses to wait for a deferred task.", is_essential=False
+    "celery.result",
+    "AsyncResult.wait",
+    "EagerResult.get",
+    "EagerResult.wait",
+    reason="Refuses to wait for a deferred task.",
+    is_essential=False,
 )
 def _wrap_wait(wait: Function) -> Function:
     def check_and_wait(result: Any, /, *arguments: Any, **options: Any) -> Any:

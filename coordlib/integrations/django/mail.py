@@ -1,5 +1,5 @@
 """
-Holding back Django's mail until the transaction that sends it commits. `coordlib.defer_until_commit` installs this.
+Holding back Django's mail until the transaction that sends it commits. `queues` says in which transactions.
 
 Every way of sending mail ends in the `send_messages` method of a backend, so that is the method that we patch. It
 copies and validates the messages at once, and reports them as sent. The real method receives the copies after the
@@ -11,8 +11,12 @@ report also aborts the transaction.
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
 from copy import copy, deepcopy
 from email.message import Message
+from functools import partial
 from smtplib import SMTPException
 from typing import Any, Final
 
@@ -23,12 +27,16 @@ from django.utils.functional import Promise
 
 from coordlib.api.context.deferral import defer, is_deferring
 from coordlib.api.context.independence import IndependentBlock
+from coordlib.api.context.outages import is_outage
 from coordlib.databases.django.catalogue import DJANGO
+from coordlib.integrations.queues import scope_deferring
 from coordlib.patches import Function, PatchSet, When
 
 __all__ = ["DEFERRAL"]
 
 DEFERRAL: Final = PatchSet(DJANGO, When.DEFERRAL)
+
+_Send = Callable[[Any, list[mail.EmailMessage]], object]
 
 DATABASE_BACKENDS: Final = ("mailer.backend", "post_office.backends")
 """The modules whose backends save mail through the ORM, so that it already commits with the transaction."""
@@ -42,7 +50,7 @@ DATABASE_BACKENDS: Final = ("mailer.backend", "post_office.backends")
 )
 def _wrap_send(send: Function) -> Function:
     def send_messages(backend: Any, /, *arguments: Any, **options: Any) -> Any:
-        if not is_deferring() or _saves_to_database(backend):
+        if scope_deferring("django-mail") is None or _saves_to_database(backend):
             return send(backend, *arguments, **options)
         if arguments:
             given = arguments[0]
@@ -52,22 +60,57 @@ def _wrap_send(send: Function) -> Function:
             given = options.pop("email_messages")
         messages = [_snapshot(backend, message) for message in given or () if message.recipients()]
 
-        def publish() -> None:
-            sent = send(backend, messages, *arguments[1:], **options)
-            # With `fail_silently`, a backend only reveals a failure by returning a lower count. The sender has already
-            # been given the full count, so raise an error, which is logged.
-            if isinstance(sent, int) and sent < len(messages) and getattr(backend, "fail_silently", False):
-                raise SMTPException(f"the backend sent {sent} of {len(messages)} messages, and hid the error")
+        def send_now(through: Any, batch: list[mail.EmailMessage]) -> object:
+            return send(through, batch, *arguments[1:], **options)
 
+        if send.__module__ == smtp.__name__:  # an override may choose its server, so it must open the connection itself
+            publish = partial(_send_one_by_one, send_now, backend, deque(messages), [])
+        else:
+            publish = partial(_send_together, send_now, backend, messages)
         if messages:
             # The log identifies the mail by its backend, because subjects and addresses are personal data.
             path = f"{type(backend).__module__}.{type(backend).__name__}"
-            # Django's own backends are self-contained: they need nothing from the request. Another backend may choose
-            # its server by the customer (the tenant) that the request is for.
-            defer(f"mail through {path}", publish, is_self_contained=path.startswith("django.core.mail."))
+            # Django's own SMTP backend needs nothing from the request. Another one may choose its server by the
+            # customer (the tenant) that the request is for, and a backend for tests may stand in for such a one.
+            defer(f"mail through {path}", publish, is_self_contained=type(backend) is smtp.EmailBackend)
         return len(messages)
 
     return send_messages
+
+
+def _send_together(send: _Send, backend: Any, messages: list[mail.EmailMessage]) -> None:
+    sent = send(backend, messages)
+    # With `fail_silently`, a backend only reveals a failure by returning a lower count. The sender has already been
+    # given the full count, so raise an error, which is logged.
+    if isinstance(sent, int) and sent < len(messages) and getattr(backend, "fail_silently", False):
+        raise SMTPException(f"the backend sent {sent} of {len(messages)} messages, and hid the error")
+
+
+def _send_one_by_one(send: _Send, backend: Any, unsent: deque[mail.EmailMessage], refusals: list[Exception]) -> None:
+    """
+    Send mail over one SMTP connection, and remove it from `unsent`, so that a retry after an outage skips it.
+
+    A mail that the server refuses does not stop the others. Its error is added to `refusals`, and raised at the end.
+    """
+    # The application may be using its backend in another thread, and `fail_silently` would hide an outage.
+    backend = copy(backend)
+    backend.connection = None
+    backend.fail_silently = False
+    try:
+        backend.open()
+        while unsent:
+            try:
+                send(backend, [unsent[0]])
+            except Exception as error:
+                if is_outage(error):
+                    raise
+                refusals.append(error)
+            unsent.popleft()
+    finally:
+        with suppress(OSError):
+            backend.close()
+    if refusals:
+        raise ExceptionGroup("the server has refused some of the mail", refusals)
 
 
 def _saves_to_database(backend: object) -> bool:

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 from coordlib.api.context.deferral import is_deferring
 from coordlib.api.context.scope import Scope
 from coordlib.errors import ConfigError
-from coordlib.integrations.queues import QUEUE_CLASSES, has_choice, is_deferred
+from coordlib.integrations import MODULES
 from coordlib.testing.effects.stacks import Stack, StackFrame, application_frames, current_stack, passes_through
 
 __all__ = ["CheckedRequest", "Reporter", "SideEffect"]
@@ -38,8 +38,6 @@ _HOUSEKEEPING: Final = (
     *("importlib._bootstrap", "_frozen_importlib", "logging", "loguru._handler", "structlog", "sentry_sdk.worker"),
     *("coordlib.node", "coordlib.storage", "coordlib.system", "ctypes.util", "platform", "jinja2.bccache"),
 )
-# The libraries that `defer_until_commit` accepts, each with the module through which its messages pass.
-_DEFERRABLE: Final = {name: name for name in QUEUE_CLASSES} | {"django-mail": "django.core.mail"}
 _LOCK_REMEDY: Final = (
     "Another request may change it in between, so read with select_for_update() or with_for_update() in the database "
     "transaction that writes. Before a count or an insert, lock a parent row instead"
@@ -225,32 +223,17 @@ def _accepted_entry(place: StackFrame) -> str:
 
 
 def _allow_for_deferral(effect: SideEffect, libraries: Stack) -> SideEffect | None:
-    """
-    Return the effect to report, which is normally `effect`, or None if it is a message that needs no report.
-
-    For each task queue or mail backend, the application chooses to defer its messages or to send them independently.
-    """
-    for name, module in _DEFERRABLE.items():
+    """Return the effect to report, which is normally `effect`, or None if it is a message that needs no report."""
+    for library, module in MODULES.items():
         if not passes_through(libraries, module):
             continue
-        if has_choice(name) and is_deferring():
-            if not is_deferred(name):
-                return None  # the application has chosen to send independently
-            if passes_through(libraries, "coordlib.integrations"):
-                return None  # coordlib's adapter for the library has dealt with the message
-        else:
-            # The application has not chosen, or this thread is outside the transaction. Report the message itself
-            # instead of the write or connection that carries it.
-            effect = _undeferred_message(name)
+        if not is_deferring():
+            # Report the message itself instead of the write or connection that carries it.
+            remedy = "This thread is outside the transaction, so start it in cluster.on_commit()"
+            effect = SideEffect(f"sent a message through {library}", remedy)
+        elif passes_through(libraries, "coordlib.integrations"):
+            return None  # coordlib's adapter for the library has dealt with the message
     return effect
-
-
-def _undeferred_message(library: str) -> SideEffect:
-    """Return the effect to report for a message that `library` has sent without waiting for the commit."""
-    action = f"sent a message through {library}"
-    if has_choice(library):
-        return SideEffect(action, "This thread is outside the transaction, so start it in cluster.on_commit()")
-    return SideEffect(action, f'Call coordlib.defer_until_commit("{library}") at start-up')
 
 
 def _printable(text: str) -> str:

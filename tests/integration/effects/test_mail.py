@@ -21,6 +21,7 @@ from django.utils.log import AdminEmailHandler
 import coordlib
 from coordlib import Cluster, TransactionAborted
 from coordlib.testing.ports import free_port
+from tests.support.programs import until
 
 # Django 6.1 deprecates the settings and functions that the older versions need.
 pytestmark = pytest.mark.filterwarnings("ignore::PendingDeprecationWarning", "ignore::DeprecationWarning")
@@ -85,9 +86,44 @@ def test_the_sender_learns_of_an_invalid_header_or_address(cluster: Cluster) -> 
             mail.EmailMessage("receipt", bcc=["a@example.com, b@example.com"]).send()
 
 
-def test_a_failure_is_logged_even_with_fail_silently(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
-    with override_settings(EMAIL_PORT=free_port()), cluster.transaction(timeout=60):
-        mail.send_mail("receipt", *LETTER, fail_silently=True)
+@pytest.mark.parametrize("fail_silently", [False, True])
+def test_mail_is_retried_without_repeating_what_was_sent_or_refused(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture, fail_silently: bool
+) -> None:
+    replies = {
+        "first": ["250 OK"],
+        "unknown": ["550 No such user"],
+        "busy": ["450 Later", "250 OK"],
+        "last": ["250 OK"],
+    }
+    attempts = []
+
+    class Inbox:
+        async def handle_DATA(self, server: Any, session: Any, envelope: Any) -> str:
+            name = envelope.rcpt_tos[0].partition("@")[0]
+            attempts.append(name)
+            return replies[name].pop(0)
+
+    server = Controller(Inbox(), "127.0.0.1", free_port(), ready_timeout=60, server_hostname="localhost")
+    with override_settings(EMAIL_PORT=server.port), cluster.transaction(timeout=60):
+        letters = [("receipt", "", "shop@example.com", [f"{name}@example.com"]) for name in replies]
+        mail.send_mass_mail(letters, fail_silently=fail_silently)
+    server.start()
+    try:
+        until(lambda: "is given up" in caplog.text)
+    finally:
+        server.stop()
+    assert attempts == ["first", "unknown", "busy", "busy", "last"]
+    assert "No such user" in caplog.text
+
+
+def test_a_failure_that_another_backend_hides_is_logged(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+    class Silent(BaseEmailBackend):  # type: ignore[misc]
+        def send_messages(self, messages: Any) -> int:
+            return 0
+
+    with cluster.transaction(timeout=60):
+        mail.send_mail("receipt", *LETTER, connection=Silent(fail_silently=True))
     assert "sent 0 of 1" in caplog.text
 
 

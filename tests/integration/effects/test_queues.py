@@ -22,14 +22,18 @@ import dramatiq
 import pytest
 import rq
 from celery.signals import before_task_publish
+from dramatiq.brokers.stub import StubBroker
+from dramatiq.results import Results
+from dramatiq.results.backends.stub import StubBackend
 from psycopg.conninfo import conninfo_to_dict
 
 import coordlib
 from coordlib import Cluster, TransactionAborted, TransactionRefused, UsageError
 from coordlib.api.context.deferral import deferring_scope
 from tests.support.databases import Postgres
-from tests.support.programs import ROOT
+from tests.support.programs import ROOT, until
 from tests.support.queues_app import Queues, echo
+from tests.support.services import call
 
 
 class Library(NamedTuple):
@@ -185,27 +189,57 @@ def test_tasks_from_a_thread_pool_wait_too(cluster: Cluster, q: Queues) -> None:
     assert q.redis.llen("celery") == len(q.rq) == q.redis.llen("dramatiq:default") == len(q.huey) == 1
 
 
-def test_a_failure_to_publish_is_logged_with_the_name_of_the_task(
+def test_tasks_are_published_when_the_broker_accepts_them_again(
     cluster: Cluster, q: Queues, caplog: pytest.LogCaptureFixture
 ) -> None:
     with cluster.transaction(timeout=60):
         for library in LIBRARIES.values():
             library.send(q, 1)
         q.redis.config_set("min-replicas-to-write", 1)
-    failures = [each.getMessage() for each in caplog.records if vars(each).get("event") == "transaction.publish-failed"]
-    assert ["echo" in each for each in failures] == [True] * 4
+    delays = [each.getMessage() for each in caplog.records if vars(each).get("event") == "transaction.publish-delayed"]
+    assert ["echo" in each for each in delays] == [True] * 4
+    q.redis.config_set("min-replicas-to-write", 0)
+    until(lambda: q.redis.llen("celery") == len(q.rq) == q.redis.llen("dramatiq:default") == len(q.huey) == 1)
+
+
+def make_eager(q: Queues) -> None:
+    q.celery.conf.task_always_eager = q.huey.immediate = True
+    q.rq = rq.Queue(connection=q.redis, is_async=False)
 
 
 def test_eager_tasks_run_in_the_transaction_and_what_they_send_is_deferred(cluster: Cluster, q: Queues) -> None:
-    def notify() -> int:
-        q.dramatiq_echo.send(1)
-        return 1
+    results = []
 
-    q.celery.conf.task_always_eager = q.huey.immediate = True
+    def notify() -> None:
+        q.dramatiq_echo.send(1)
+        # A worker would be allowed to wait.
+        results.extend([q.celery_echo.delay(1).get(disable_sync_subtasks=False), q.huey_echo(1)(blocking=True)])
+
+    make_eager(q)
     with aborting(cluster):
-        assert q.celery.task(shared=False)(notify).delay().get() == q.huey.task()(notify)()(blocking=True) == 1
-        assert rq.Queue(connection=q.redis, is_async=False).enqueue(echo, 1).return_value() == 1
+        q.celery.task(shared=False)(notify).delay()
+        q.huey.task()(notify)()
+        assert results == [1] * 4
+        assert q.rq.enqueue(echo, 1).return_value() == 1
     assert q.redis.keys("dramatiq*") == []
+
+
+@pytest.mark.filterwarnings("ignore::celery.exceptions.AlwaysEagerIgnored")
+def test_the_refusals_also_apply_to_eager_tasks(cluster: Cluster, q: Queues) -> None:
+    make_eager(q)
+    q.dramatiq = StubBroker()
+    q.results = StubBackend()
+    q.dramatiq.add_middleware(Results(backend=q.results, store_results=True))
+    q.dramatiq_echo = dramatiq.actor(broker=q.dramatiq)(echo)
+    with aborting(cluster):
+        for wait, _ in send_workflows(q):
+            with pytest.raises(UsageError, match="after the commit"):
+                wait(1)
+        with pytest.raises(UsageError, match="cannot reply"):
+            q.celery_echo.delay(1).revoke(wait=True)
+        with pytest.raises(UsageError, match="pipeline"):
+            q.rq.enqueue(echo, 1, pipeline=q.redis.pipeline())
+        assert q.celery_echo.apply([1]).get() == 1  # this never uses the queue
 
 
 def test_signals_and_middleware_run_once_in_the_request(cluster: Cluster, q: Queues) -> None:
@@ -247,6 +281,12 @@ def unique(request: pytest.FixtureRequest, q: Queues, monkeypatch: pytest.Monkey
     return q.celery.task(name="unique", base=Traced, shared=False, _singleton_backend=backend)(echo)
 
 
+def test_a_unique_task_is_refused_even_if_it_is_eager(cluster: Cluster, q: Queues, unique: Any) -> None:
+    make_eager(q)
+    with pytest.raises(TransactionRefused, match="unique task"), cluster.transaction(timeout=60):
+        unique.delay(1)
+
+
 def test_a_unique_task_is_refused_before_it_takes_its_lock(cluster: Cluster, q: Queues, unique: Any) -> None:
     first, other = unique.s(1), q.celery_echo.si(1)
     for work in (first, first | other, celery.group(other, first), celery.chord([first, other], other)):
@@ -273,9 +313,6 @@ def test_a_unique_task_is_allowed_where_an_abort_cannot_strand_its_lock(
 ) -> None:
     with aborting(cluster):
         (q.celery_echo.s(1) | unique.s()).delay()
-        q.celery.conf.task_always_eager = True
-        assert unique.delay(1).get() == 1
-        q.celery.conf.task_always_eager = False
         assert q.redis.keys() == []
         with coordlib.independent():
             unique.delay(2)
@@ -449,6 +486,64 @@ def test_what_cannot_wait_is_refused(cluster: Cluster, q: Queues) -> None:
     assert q.redis.keys() == []
 
 
+def test_only_a_callee_defers_by_default(cluster: Cluster, q: Queues, monkeypatch: pytest.MonkeyPatch) -> None:
+    def send_all(*_: object) -> None:
+        for library in LIBRARIES.values():
+            library.send(q, 1)
+
+    def lengths() -> list[int]:
+        return [q.redis.llen("celery"), len(q.rq), q.redis.llen("dramatiq:default"), len(q.huey)]
+
+    monkeypatch.setattr("coordlib.integrations.queues._deferred_in_initiators", set())
+    with aborting(cluster):
+        call(cluster, send_all)
+    with cluster.transaction(timeout=60):
+        call(cluster, send_all)
+        assert lengths() == [0] * 4
+    until(lambda: lengths() == [1] * 4)
+    with aborting(cluster):
+        send_all()
+        assert lengths() == [2] * 4
+
+
+HOSTED_SERVICE = """
+import celery, coordlib, huey
+
+{change}
+tasks, others = celery.Celery(broker="memory://"), huey.MemoryHuey()
+notify = others.task()(print)
+
+with coordlib.local() as cluster, tasks.connection() as broker, broker.SimpleQueue("celery") as queue:
+    @cluster.participant("billing")
+    class Billing:
+        def notify(self):
+            notify()
+
+        def charge(self):
+            tasks.send_task("capture")
+
+    cluster.host_services()
+    with cluster.transaction(timeout=60):
+        cluster.service("billing").notify()
+        print(len(others))
+    try:
+        with cluster.transaction(timeout=60) as tx:
+            cluster.service("billing").charge()
+            tx.doom("declined")
+    except coordlib.CoordError as error:
+        print(queue.qsize(), "cannot defer" in str(error))
+print(len(others))
+"""
+
+
+@pytest.mark.parametrize("fits", [True, False])
+def test_a_hosted_service_defers_what_it_has_imported_or_is_refused_the_send(fits: bool) -> None:
+    change = "" if fits else "import celery.result; del celery.result.AsyncResult._get_task_meta"
+    command = [sys.executable, "-c", HOSTED_SERVICE.format(change=change)]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.stdout.split() == ["0", "0", str(not fits), "1"], done.stderr
+
+
 def test_an_unknown_or_missing_library_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(UsageError, match="'django-mail'; got 'mail'"):
         coordlib.defer_until_commit("mail")  # type: ignore[arg-type]
@@ -461,9 +556,9 @@ def test_an_unknown_or_missing_library_is_an_error(monkeypatch: pytest.MonkeyPat
 DJANGO_CALLEE = """
 
 import coordlib
-coordlib.defer_until_commit("rq", "django-mail")  # as in settings.py, Django is not configured yet
+coordlib.defer_until_commit("django-mail")  # as in settings.py, Django is not configured yet
 
-import dramatiq, httpx
+import httpx, rq
 from django.conf import settings
 from django.core.wsgi import get_wsgi_application
 from django.db import transaction
@@ -471,7 +566,6 @@ from django.http import JsonResponse
 from django.urls import path
 from coordlib.contrib.httpx import Transport
 
-coordlib.independent(dramatiq.Broker)
 settings.configure(
     ROOT_URLCONF="__main__",
     ALLOWED_HOSTS=["*"],
@@ -503,12 +597,14 @@ except coordlib.TransactionAborted:
 """
 
 
-def test_a_django_callee_defers_django_rq_and_warns_once_of_other_queues(q: Queues, postgres: Postgres) -> None:
+def test_a_django_callee_defers_django_rq_and_warns_once_of_a_queue_that_is_imported_late(
+    q: Queues, postgres: Postgres
+) -> None:
     program = f"SOCKET, OPTIONS = {q.socket, conninfo_to_dict(postgres.conninfo)}{DJANGO_CALLEE}"
     done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=False)
     assert [job.args for job in q.rq.jobs] == [("at the end",), ("plain",)], done.stderr
     assert q.rq.job_ids[-1] == done.stdout.strip()
-    assert re.findall(r"has imported (\w+)", done.stderr) == ["huey"]
+    assert re.findall(r"(\w+) was imported after", done.stderr) == ["huey"]
 
 
 PYRAMID_CALLEE = """
