@@ -299,6 +299,7 @@ def _commit_prepared_gen(tx: TransactionRecord, context: CommitContext) -> OpGen
     yield from _pin_and_check_locks_gen(tx, context)
     context.count("two_phase")
     context.count("log_entries")
+    tx.is_outcome_logged = True
     tx.become(State.DECIDING)
     # The COMMIT for a remote participant travels with DECIDE, and the leader passes it on only if the transaction
     # commits. That saves a round trip while rows are locked. See `node.network.calls`.
@@ -352,7 +353,8 @@ def _commit_state_only_gen(tx: TransactionRecord, context: CommitContext) -> OpG
     # prepared without our knowledge, and its process would send RESOLVE. If the log did not know the gtid, it would
     # then record this committed transaction as aborted.
     may_have_made_calls = tx.is_exported or bool(tx.services)
-    gtid = tx.gtid if may_have_made_calls else _UNRECORDED
+    tx.is_outcome_logged |= may_have_made_calls
+    gtid = tx.gtid if tx.is_outcome_logged else _UNRECORDED
     step = Request(RequestKind.COMMAND, _decide_body(tx, gtid), _reply_deadline_ms(tx, context))
     try:
         with MeasuredRound(context, "decide"):

@@ -238,13 +238,16 @@ class CurrentTransaction(Protocol):
     def capture_origin(self) -> Origin:
         """Record the caller's context, for a hook that is passed to `on_commit` later."""
 
-    def on_commit(self, hook: Callable[[], object], in_thread: InThread, origin: Origin | None) -> None:
+    def on_commit(
+        self, hook: Callable[[], object], in_thread: InThread, origin: Origin | None, *, is_robust: bool
+    ) -> None:
         """
         Register `hook` to be called after the commit.
 
         Args:
             in_thread: Used to call the hook if a coroutine runs the hooks, because the hook may block.
             origin: The context to restore for the hook. None means the caller's current context.
+            is_robust: Django's option `robust`. Without it, the hook's exception is raised in an initiator.
         """
 
 

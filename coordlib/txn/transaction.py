@@ -130,6 +130,8 @@ class TransactionRecord(Work):
         change: The replicated changes and checks, which are set before the commit.
         locks: The locks that were acquired inside or around the transaction, which are set before the commit.
         outcome: COMMITTED or ABORTED once the outcome is certain, and None until then.
+        is_outcome_logged: Whether the log can be asked for the outcome. Setting it before the commit requests that for
+            a transaction that only changes the replicated state.
         failed_condition: After a conflict, the index in `change.conditions` of the condition that failed. Otherwise -1.
         request_error: An exception that a web view raised inside the transaction. If there is one, the transaction
             aborts unless it has written nothing.
@@ -152,6 +154,7 @@ class TransactionRecord(Work):
         self.locks: list[HeldLock] = []
         self.state = State.ACTIVE
         self.outcome: State | None = None
+        self.is_outcome_logged = False
         self.failed_condition = -1
         self.request_error: Exception | None = None
         self.is_read_only = False

@@ -29,7 +29,16 @@ class HookRegistrar:
     def __init__(self, scope: Scope) -> None:
         self._scope = scope
 
-    def add(self, moment: Moment, hook: Hook, in_thread: InThread | None = None, origin: Origin | None = None) -> None:
+    def add(
+        self,
+        moment: Moment,
+        hook: Hook,
+        in_thread: InThread | None = None,
+        origin: Origin | None = None,
+        *,
+        library: str = "",
+        is_robust: bool = True,
+    ) -> None:
         """Register `hook` to run before the commit, after the commit or after an abort. See `PendingHook`."""
         scope = self._scope
         scope.check_active()
@@ -42,10 +51,10 @@ class HookRegistrar:
         check_hook(moment, hook, is_async=scope.is_async)
         if origin is None:
             origin = self._capture_before_commit_origin() if moment == "before_commit" else self.capture_origin()
-        if not scope.hooks.add(moment, PendingHook(hook, origin, in_thread)):
+        if not scope.hooks.add(moment, PendingHook(hook, origin, in_thread, library=library, is_robust=is_robust)):
             scope.check_active()  # raises, because another thread has just ended the transaction
 
-    def defer(self, hook: Hook, *, message: str = "", is_self_contained: bool = False) -> bool:
+    def defer(self, hook: Hook, *, message: str = "", library: str = "", is_self_contained: bool = False) -> bool:
         """
         Register an on-commit hook, even if the scope has closed. Return False if the transaction has already committed.
 
@@ -57,7 +66,8 @@ class HookRegistrar:
         """
         scope = self._scope
         origin = self.capture_origin(is_self_contained=is_self_contained)
-        if scope.hooks.add("on_commit", PendingHook(hook, origin, message=message)):
+        pending = PendingHook(hook, origin, message=message, library=library, is_self_contained=is_self_contained)
+        if scope.hooks.add("on_commit", pending):
             return True
         if scope.work.has_committed:
             return False

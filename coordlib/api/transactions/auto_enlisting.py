@@ -184,5 +184,5 @@ class AutoEnlister:
     def capture_origin(self) -> Origin:
         return HookRegistrar(self.scope).capture_origin()
 
-    def on_commit(self, hook: Hook, in_thread: InThread, origin: Origin | None) -> None:
-        HookRegistrar(self.scope).add("on_commit", hook, in_thread, origin)
+    def on_commit(self, hook: Hook, in_thread: InThread, origin: Origin | None, *, is_robust: bool) -> None:
+        HookRegistrar(self.scope).add("on_commit", hook, in_thread, origin, library="Django", is_robust=is_robust)

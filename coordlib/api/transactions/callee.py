@@ -21,14 +21,13 @@ the commit. It then adds a `Listener` to its branch, which is a participant with
 from __future__ import annotations
 
 import logging
-from contextvars import Context
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol
 
-from coordlib.api.activities import Activity, ActivityKind
 from coordlib.api.base import Node
 from coordlib.api.buffer.write_buffer import WriteBuffer
+from coordlib.api.context.background_hooks import WaitingHooks
 from coordlib.api.context.hook_runner import HookRunner
 from coordlib.api.context.ranks import rank_service
 from coordlib.api.context.scope import FailureRecorder, Scope, ScopeRole
@@ -38,13 +37,10 @@ from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.locks import TransactionLocks
 from coordlib.api.transactions.read_checks import report_reads
 from coordlib.api.transactions.stalls import without_loop_gen
-from coordlib.config.model import TRANSACTION_TIMEOUT_MS_MAX
 from coordlib.errors import TransactionRefused, UsageError
 from coordlib.operations.aio import asyncio
-from coordlib.operations.request import OpGen, run
-from coordlib.operations.tasks import arun, wait_in_loop
+from coordlib.operations.request import OpGen
 from coordlib.system import triggers, uwsgi
-from coordlib.system.threads import DaemonThread
 from coordlib.timeouts import timeout_note_of
 from coordlib.txn.aborts import quote_error
 from coordlib.txn.exports import LISTENERS, Listener
@@ -88,57 +84,6 @@ def _refuse_write(branch: ServiceBranch) -> UsageError:
     return TransactionRefused(_NO_CHANGES, reason="initiator-only")
 
 
-class _WaitingHooks:
-    """
-    The calls of one branch whose hooks are waiting for its outcome. Calling this object runs those hooks in order.
-
-    Attributes:
-        scopes: The scope of each call, with the event loop in which its hooks run if it belongs to an `AsyncCluster`.
-    """
-
-    def __init__(self, node: Node) -> None:
-        self.scopes: dict[Scope, asyncio.AbstractEventLoop | None] = {}
-        self._driver = sender(node)
-        self._activities = node.activities
-
-    def __call__(self, is_committed: bool | None) -> None:
-        """Run the on-commit or on-abort hooks. `is_committed` is None if the outcome is unknown."""
-        # `close()` waits for activities. Add this one before the branch's own ends, so that there is no gap.
-        activity = Activity(self._activities, ActivityKind.HOOK, "the hooks of a transaction")
-        self._activities.add(activity)
-
-        def run_hooks() -> None:
-            try:
-                for scope, loop in self.scopes.copy().items():
-                    Context().run(self._run, activity, HookRunner(scope).after_outcome_gen(is_committed), loop)
-            finally:
-                activity.end()
-
-        # Use a new thread, because a pooled one would pass thread-locals, such as the application's current tenant,
-        # from the hooks of one transaction to those of the next.
-        thread = DaemonThread(run_hooks, name="coordlib-hooks")
-        try:
-            thread.start()
-        except RuntimeError:  # Python is shutting down
-            run_hooks()
-        else:
-            thread.join(HOOKS_SECONDS)
-
-    def _run(self, activity: Activity, hooks: OpGen[None], loop: asyncio.AbstractEventLoop | None) -> None:
-        """Run the hooks of one call in `loop` and wait for them, or run them on this thread if `loop` is None."""
-        activity.loop = loop
-        activity.enter()
-        if loop is None:
-            run(self._driver, hooks)
-            return
-        try:
-            wait_in_loop(arun(self._driver, hooks), loop, TRANSACTION_TIMEOUT_MS_MAX / 1000)
-        except (RuntimeError, TimeoutError) as error:
-            log.warning(
-                "the hooks of a joined transaction did not run: %r", error, extra={"event": "transaction.hook-failed"}
-            )
-
-
 class _Callee:
     """
     The transaction scope and locks of one incoming call.
@@ -172,7 +117,7 @@ class _Callee:
         branch.locks = locks
         enter_keeper(locks)  # the branch retains any lock that the handler takes from here on
 
-        # Install a callee's integrations with web servers, and warn of set-ups that could lose hooks or messages.
+        # Install a callee's integrations with web servers and task queues, and warn of set-ups that could lose hooks.
         triggers.MAY_BE_CALLEE.fire()
         uwsgi.warn_of_abrupt_stop()
         triggers.SERVING_CALL.fire()
@@ -189,8 +134,8 @@ class _Callee:
     def _run_hooks_at_outcome(self) -> None:
         """Arrange for the hooks to be called when the outcome arrives."""
         waiting_hooks = self._branch.on_outcome
-        if not isinstance(waiting_hooks, _WaitingHooks):
-            waiting_hooks = _WaitingHooks(self._node)
+        if not isinstance(waiting_hooks, WaitingHooks):
+            waiting_hooks = WaitingHooks(self._node, HOOKS_SECONDS)
             self._branch.on_outcome = waiting_hooks
         waiting_hooks.scopes[self.scope] = self._hook_loop
 
@@ -386,7 +331,8 @@ class HttpCallee(_Callee):
             why = self._failure.reason or "it came late"
             self.scope.hooks.log_dropped(f"its request is not part of the commit: {why}")
         if vote.status != Status.VOTED:
-            yield from HookRunner(self.scope).after_outcome_gen(is_committed=False)
+            runner = HookRunner(self.scope)
+            yield from runner.despite_cancellation_gen(self._driver, runner.after_outcome_gen(is_committed=False))
 
     def abandon(self) -> None:
         if not self._has_begun_voting:

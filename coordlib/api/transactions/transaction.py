@@ -195,7 +195,8 @@ class _TransactionBase:
 
         The hook runs outside the transaction. Its exceptions are logged instead of being raised.
 
-        The hook also runs if the block raises `HeuristicOutcome`. After `TransactionOutcomeUnknown`, no hook runs.
+        The hook also runs if the block raises `HeuristicOutcome`. After `TransactionOutcomeUnknown`, it runs in the
+        background if the transaction turns out to have committed. A cancellation during the commit waits for the hook.
 
         In a hosted service or an HTTP callee, the hook runs in that process when the outcome arrives: on a new thread,
         or in the event loop of an `AsyncCluster`. The caller waits for such hooks for up to a second.

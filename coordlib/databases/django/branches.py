@@ -187,10 +187,10 @@ class DjangoBranch(OrmBranch[AliasResource]):
         An asynchronous transaction will run each hook through `sync_to_async`, and so on the thread that owns the
         connection.
         """
-        for hook, origin in self._connection.take_hooks():
+        for hook, origin, is_robust in self._connection.take_hooks():
             effect = self._hook_effects.pop(origin, None)
             if effect is None or not effect.is_undone:
-                self._transaction.on_commit(hook, lambda call: sync_to_async(call)(), origin)
+                self._transaction.on_commit(hook, lambda call: sync_to_async(call)(), origin, is_robust=is_robust)
         self.settings.finish()
 
     def keep_advisory_locks(self) -> bool:

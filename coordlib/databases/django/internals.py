@@ -229,14 +229,14 @@ class Connection:
     def has_hooks(self) -> bool:
         return bool(self.wrapper.run_on_commit)
 
-    def take_hooks(self) -> list[tuple[Callable[[], object], Origin | None]]:
+    def take_hooks(self) -> list[tuple[Callable[[], object], Origin | None, bool]]:
         """
-        Remove and return the pending `on_commit` hooks, each with the context in which it was registered.
+        Remove and return the pending `on_commit` hooks, each with the context of its registration and its `robust`.
 
         Django has already discarded any hooks that were registered in a savepoint that was rolled back.
         """
         entries, self.wrapper.run_on_commit = self.wrapper.run_on_commit, []
-        return [(hook, self._origins.pop(id(savepoint_ids), None)) for savepoint_ids, hook, *_ in entries]
+        return [(hook, self._origins.pop(id(savepoint_ids), None), robust) for savepoint_ids, hook, robust in entries]
 
     # -- replacing that state
 

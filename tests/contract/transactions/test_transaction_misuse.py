@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 import pytest
 
 import coordlib
+from coordlib.api.owners import current_owner
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.initiator import TransactionInitiator
 from coordlib.errors import (
@@ -579,12 +580,12 @@ def test_the_hooks_of_an_undone_savepoint_are_dropped(cluster: coordlib.Cluster)
 
 
 @pytest.mark.slow
-async def test_an_async_hook_runs_in_the_task_of_its_block(cluster: coordlib.AsyncCluster) -> None:
+async def test_an_async_hook_counts_as_the_task_of_its_block(cluster: coordlib.AsyncCluster) -> None:
     """The hook may need locks that belong to the task running the block."""
     tasks = []
 
     async def hook() -> None:
-        tasks.append(asyncio.current_task())
+        tasks.append(current_owner())
 
     async with cluster.transaction() as tx:
         tx.before_commit(hook)
