@@ -16,6 +16,7 @@ from importlib import import_module
 from pkgutil import resolve_name
 from typing import Any, Final
 
+from coordlib.api.context.lookup import request_scope
 from coordlib.integrations.queues import scope_deferring, should_defer
 from coordlib.patches import Function, Library, Patch, PatchSet, When
 from coordlib.system import fork
@@ -43,7 +44,8 @@ def note_first_call() -> None:
 
 def defer_in_callees(library: str, adapter: str) -> None:
     """Install the `adapter` of `library`. If that does not fit, refuse the messages that a callee sends through it."""
-    if _has_served_call and library != "django-mail":  # Django imports that module itself when it is set up
+    is_before_view = request_scope() is not None  # Django has just imported its views
+    if _has_served_call and not is_before_view and library != "django-mail":  # Django's own set-up imports its mail
         log.warning(
             "%s was imported after this process had begun to join transactions. If a call imported it, the tasks of "
             "that call did not wait for the commit. Import it at start-up",

@@ -10,6 +10,7 @@ from __future__ import annotations
 import sys
 from typing import Any, Final
 
+from coordlib.api.context.lookup import request_scope
 from coordlib.databases.django.catalogue import DJANGO
 from coordlib.integrations.views import report_failure
 from coordlib.patches import Function, Library, PatchSet, When
@@ -53,6 +54,8 @@ def _wrap_url_resolver(resolve: Function) -> Function:
         # Django imports the views when it first resolves a URL, which is after the middleware has begun or joined the
         # transaction. They may have imported REST framework or Ninja, so install the patches that have become possible.
         triggers.TRANSACTION.fire()
+        if request_scope() is not None:
+            triggers.SERVING_CALL.fire()  # the same goes for task queues
         return match
 
     return resolve_and_patch
