@@ -8,9 +8,9 @@ is global to the process, because the connections are too.
 
 A *callback* is an application's function that coordlib calls outside a web request, such as the handler of an event.
 
-This module is private, and imports no framework. Besides `frameworks`, it has two more registries through which the
-core learns about other libraries: `task_detectors` and `independent_aliases`. The code for particular libraries is in
-`coordlib.contrib` if an application sets it up itself, and in `coordlib.integrations` if coordlib does so.
+This module is private, and imports no framework. Besides `frameworks`, it has more registries through which the core
+learns about other libraries, such as `task_detectors`. The code for particular libraries is in `coordlib.contrib` if an
+application sets it up itself, and in `coordlib.integrations` if coordlib does so.
 """
 
 from __future__ import annotations
@@ -19,10 +19,23 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Final, Protocol
 
-__all__ = ["Framework", "HookContext", "frameworks", "independent_aliases", "like_a_request", "task_detectors"]
+__all__ = [
+    "CommitRegistrar",
+    "Framework",
+    "HookContext",
+    "frameworks",
+    "independent_aliases",
+    "iterator_attributes",
+    "like_a_request",
+    "orm_transaction_finders",
+    "task_detectors",
+]
 
 HookContext = Callable[[], AbstractContextManager[object]]
 """A function that returns a context manager for running a hook, which restores state saved at its registration."""
+
+CommitRegistrar = Callable[[Callable[[], None]], None]
+"""A function that registers a hook for the commit of an ORM's own transaction."""
 
 
 class Framework(Protocol):
@@ -61,8 +74,18 @@ class Framework(Protocol):
 frameworks: Final[list[Framework]] = []
 """The frameworks that this process uses."""
 
+orm_transaction_finders: Final[list[Callable[[], list[CommitRegistrar]]]] = []
+"""Functions that return a registrar for each of an ORM's own transactions that the caller is in."""
+
 task_detectors: Final[list[Callable[[object], bool]]] = []
 """Functions that return True for a task of a task queue such as Celery. `coordlib.integrations` provides them."""
+
+iterator_attributes: Final[dict[str, str | None]] = {}
+"""
+The attribute in which a class's instances hold an iterator, by the qualified name of the class.
+
+None means that they neither hold nor are one. `coordlib.integrations` provides the entries.
+"""
 
 independent_aliases: Final[set[str]] = set()
 """

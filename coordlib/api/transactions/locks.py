@@ -28,6 +28,7 @@ from coordlib.api.locks.holds import Hold, context_holds, current_keeper
 from coordlib.api.locks.inspection import explain_gen
 from coordlib.api.locks.spec import LockSpec
 from coordlib.api.routing import index_of, root_of
+from coordlib.api.transactions.iterators import IteratorArguments
 from coordlib.errors import CoordError, LockTimeout, TransactionAborted, TransactionConflict, UsageError
 from coordlib.machine.locks import SHARED
 from coordlib.machine.transactions import Transactions
@@ -70,7 +71,8 @@ class LockHistory:
         stalled: The semaphores for which a run has waited in vain for a permit of its own transaction.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, iterators: IteratorArguments | None = None) -> None:
+        self._iterators = iterators
         self.retries_left: int | None = 0
         self.caused_conflict = False
         self.stalled: set[_Keys] = set()
@@ -83,6 +85,8 @@ class LockHistory:
 
     def may_run_again(self, work: Work) -> bool:
         """Return True if the function would be retried if it had a conflict now."""
+        if self._iterators and self._iterators.find_consumed():
+            return False
         if self.retries_left is None:
             # A rollback does not restore an ORM's objects, so a function that has used an ORM is retried only if the
             # application has given `retries`.
