@@ -17,6 +17,8 @@ the driver's connection. `CHANGES` stands for all three. The adapters then call 
 * `note_statement` is for a statement inside the transaction, which could miss the writes of a second engine.
 * `beside_batch` applies a similar rule to a projection, each of whose batches is one database transaction. A write on
   another connection would be repeated whenever its batch is retried.
+
+The code of a request that has voted, such as a streamed body, is only refused writes. See `contrib.web.after_vote`.
 """
 
 from __future__ import annotations
@@ -76,7 +78,8 @@ def refusal(transaction: CurrentTransaction | None, why: str, reason: RefusalRea
     """Log a refusal, abort the transaction on whose behalf the caller runs, if any, and return the error to raise."""
     if transaction is not None:
         return transaction.refuse(reason, why)
-    if (job := running_job()) is not None:
+    job = running_job()
+    if job is not None and not job.is_after_vote:
         # The real mistake is that the job runs outside its transaction, so the error explains that instead of `why`.
         return job.refuse("a session or connection")
     log.warning("refused because of another transaction: %s", why, extra={"event": "transaction.refused"})
@@ -123,7 +126,10 @@ class OutsideConnection(NamedTuple):
         """Return a context manager in which the driver may run `statement`, or raise `UsageError` if it must not."""
         impact = statement.impact
         if transaction is None:
-            if (job := running_job()) is not None:
+            job = running_job()
+            if job is not None and job.is_after_vote:
+                return _refusing_writes(self.dbapi_connection, self.dialect, statement, partial(job.refuse, "a write"))
+            if job is not None:
                 self._check_job(job, statement)
             return nullcontext()
         refuse = partial(self._refuse, transaction)
@@ -239,16 +245,23 @@ def beside_batch(dbapi_connection: Any, dialect: Dialect, statement: Statement) 
     batch = running_batch()
     if batch is None or dbapi_connection is batch.connection:
         return nullcontext()
+    return _refusing_writes(dbapi_connection, dialect, statement, batch.refuse)
+
+
+def _refusing_writes(
+    dbapi_connection: Any, dialect: Dialect, statement: Statement, refuse: Callable[[], Exception]
+) -> AbstractContextManager[None]:
+    """Return a context manager in which `statement` may read or lock, and raise the result of `refuse` if it writes."""
     impact = statement.impact
     if Impact.WRITES in impact:
-        raise batch.refuse()
+        raise refuse()
     if Impact.MAY_WRITE in impact:
         if dialect is Dialect.POSTGRESQL and Impact.ENDS_TRANSACTION not in impact:
-            return _read_only(dbapi_connection, batch.refuse)
+            return _read_only(dbapi_connection, refuse)
         # The server cannot be asked. A query that applies a function to a table's rows rarely writes, so it is allowed,
         # whereas a bare call such as `SELECT f()` is not.
         if not statement.is_table_query:
-            raise batch.refuse()
+            raise refuse()
     return nullcontext()
 
 

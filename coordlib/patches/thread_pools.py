@@ -12,14 +12,19 @@ adapter, calls `running_job`. If that returns a job, the job's `check` or `refus
 
 Invariant: a job writes only after the transaction that submitted it has committed. An earlier attempt is refused, and
 aborts the transaction. If it is too late to abort, the job waits for the outcome.
+
+A job that is given the transaction's context, as by `asyncio.to_thread`, is inside the transaction and may write. It
+can still be left half done, because a timeout ends only the wait for it. So every job is also tracked as a `ThreadJob`,
+by which the transaction can tell whether one that has written is still running.
 """
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from contextvars import Context, ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 from weakref import WeakSet
 
 from coordlib.errors import RefusalReason
@@ -28,7 +33,18 @@ from coordlib.patches.patch import PYTHON, Function, Patch, When
 if TYPE_CHECKING:
     from concurrent.futures import Executor, Future
 
-__all__ = ["PoolJob", "Submitter", "current_job", "guard_thread_pools", "independent_executors", "running_job"]
+__all__ = [
+    "PoolJob",
+    "Submitter",
+    "ThreadJob",
+    "current_job",
+    "guard_thread_pools",
+    "independent_executors",
+    "jobs_of_thread",
+    "leave_voted_request",
+    "running_job",
+    "track_job",
+]
 
 EXECUTOR_SUBMIT: Final = Patch(
     PYTHON,
@@ -88,10 +104,20 @@ class Submitter(Protocol):
 
 
 class PoolJob:
-    """A function that a transaction has submitted to a thread pool."""
+    """
+    A function that a transaction has submitted to a thread pool.
 
-    def __init__(self, submitter: Submitter) -> None:
+    Attributes:
+        is_after_vote: True for the subclass in `contrib.web.after_vote`, which stands for the code of a request that
+            runs after its vote. That code never waits for the outcome: it may always read, and never write.
+        has_begun: Whether the job's rules apply yet. Only that subclass is put in a context in advance.
+    """
+
+    is_after_vote: ClassVar[bool] = False
+
+    def __init__(self, submitter: Submitter, *, has_begun: bool = True) -> None:
         self.submitter = submitter
+        self.has_begun = has_begun
         self.has_finished = False
 
     def run(self, function: Callable[..., object], /, *arguments: object, **options: object) -> object:
@@ -103,12 +129,13 @@ class PoolJob:
             current_job.reset(token)
             self.has_finished = True
 
-    def check(self, action: str) -> None:
+    def check(self, action: str, *, may_write: bool = True) -> None:
         """
         Raise an error unless the transaction has committed. If its commit has begun, wait for the outcome first.
 
         Args:
             action: A description of what the job is about to do, for the error message.
+            may_write: False if the action changes nothing by itself. It could still miss the transaction's writes.
         """
         if self.submitter.is_open:
             error = self.refuse(action)
@@ -149,7 +176,58 @@ def running_job() -> PoolJob | None:
     if job is not None and (job.has_finished or job.submitter.is_inherited):
         current_job.set(None)
         return None
-    return job
+    return job if job is not None and job.has_begun else None
+
+
+def leave_voted_request() -> None:
+    """Stop treating the caller as a part of a request that has voted, because it now does other work."""
+    job = current_job.get()
+    if job is not None and job.is_after_vote and not job.submitter.is_open:
+        current_job.set(None)
+
+
+class ThreadJob:
+    """
+    A function that a transaction has passed to another thread, with or without its context.
+
+    It is found through its thread, because the library that runs it has already chosen its context.
+    """
+
+    def __init__(self, owner: _Jobs) -> None:
+        self.owner = owner
+        self.has_finished = False
+        self._submitting_jobs = jobs_of_thread()
+
+    def run(self, function: Function, /, *arguments: object, **options: object) -> object:
+        """Call `function`. The job counts as finished before any other thread can see its result."""
+        enclosing_jobs = jobs_of_thread()  # asgiref runs jobs on a thread that is waiting in `async_to_sync`
+        unfinished = [job for job in (*enclosing_jobs, *self._submitting_jobs) if not job.has_finished]
+        self._submitting_jobs = ()  # or a job that submits its successor would keep all its predecessors alive
+        _thread.jobs = (self, *unfinished)
+        try:
+            return function(*arguments, **options)
+        finally:
+            _thread.jobs = enclosing_jobs
+            self.has_finished = True
+
+
+class _ThreadState(threading.local):
+    jobs: tuple[ThreadJob, ...] = ()
+
+
+_thread: Final = _ThreadState()
+
+
+def jobs_of_thread() -> tuple[ThreadJob, ...]:
+    """Return the job that the current thread is running, and the jobs on whose behalf that one runs."""
+    return _thread.jobs
+
+
+def track_job(submitter: Submitter | None, function: Function) -> Function:
+    """Return a function that calls `function` as a `ThreadJob` of `submitter`, if that is an open transaction."""
+    if submitter is None or not submitter.is_open:
+        return function
+    return partial(ThreadJob(submitter.jobs).run, function)
 
 
 def guard_thread_pools(find_transaction: Callable[[], Submitter | None]) -> None:
@@ -165,13 +243,19 @@ def guard_thread_pools(find_transaction: Callable[[], Submitter | None]) -> None
     def wrap_submit(submit: Function) -> Function:
         def submit_job(pool: Executor, function: Function, /, *arguments: Any, **options: Any) -> Any:
             submitter = find_submitter()
-            if submitter is None or pool in independent_executors:
+            if submitter is None:
                 return submit(pool, function, *arguments, **options)
+            tracked = track_job(submitter, function)
+            if pool in independent_executors:
+                return submit(pool, tracked, *arguments, **options)
+            outer_job = running_job()
+            if outer_job is not None and outer_job.is_after_vote and outer_job.submitter is submitter:
+                return submit(pool, partial(outer_job.run, function), *arguments, **options)
             if _has_own_context(function):
                 # The function runs in the context that the application chose, which can include the transaction.
-                future = submit(pool, function, *arguments, **options)
+                future = submit(pool, tracked, *arguments, **options)
             else:
-                future = submit(pool, partial(PoolJob(submitter).run, function), *arguments, **options)
+                future = submit(pool, partial(PoolJob(submitter).run, tracked), *arguments, **options)
                 submitter.jobs.add(future)
             _watched.add(future)
             return future

@@ -104,19 +104,20 @@ def scope_of_other_object(node: Node) -> Scope | None:
     return None
 
 
-def check_for_escape(node: Node, action: str = "a write") -> None:
+def check_for_escape(node: Node, action: str = "a write", *, may_write: bool = True) -> None:
     """
     Refuse `action` through `node` if it would take effect regardless of the transaction that the caller works for.
 
-    There are two such cases:
+    There are three such cases:
 
     * The caller is a job that a transaction has submitted to a thread pool. The action is refused unless that
       transaction has committed. If the commit has begun, this waits for its outcome.
+    * The caller serves a request that has already voted, as a streamed body does, and `may_write` is True.
     * The caller's transaction is on a different cluster object than `node`.
     """
     job = running_job()
     if job is not None and innermost_scope() is None:
-        job.check(action)
+        job.check(action, may_write=may_write)
     if (scope := scope_of_other_object(node)) is not None:
         raise scope.refuse(
             "wrong-context",

@@ -10,7 +10,7 @@ from coordlib.api.context.scope import Scope, current_context
 from coordlib.patches.thread_pools import guard_thread_pools
 from coordlib.system import triggers
 
-__all__ = ["install_patches"]
+__all__ = ["find_submitter", "install_patches"]
 
 
 def install_patches() -> None:
@@ -31,10 +31,10 @@ def install_patches() -> None:
 @cache
 def _guard_thread_pools() -> None:
     """Patch the thread pools. The cache makes later calls do nothing."""
-    guard_thread_pools(_find_submitter)
+    guard_thread_pools(find_submitter)
 
 
-def _find_submitter() -> Scope | None:
+def find_submitter() -> Scope | None:
     """Return the transaction of a caller that is submitting a job to a thread pool, or None."""
     block = current_context.get().block
     # `innermost_scope` raises if the application has dropped its transaction without ending it. That error should come

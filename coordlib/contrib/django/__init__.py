@@ -15,6 +15,7 @@ from typing import Any, Literal, TypedDict, Unpack
 from asgiref.sync import async_to_sync, iscoroutinefunction, markcoroutinefunction, sync_to_async
 from django.conf import settings
 from django.http import HttpResponse
+from django.http.response import HttpResponseBase
 
 from coordlib import Cluster
 from coordlib.api.context.lookup import request_scope
@@ -24,6 +25,7 @@ from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.spec import LockOptions, lock_spec
 from coordlib.contrib.common import cluster_of
 from coordlib.contrib.web import VOTE_HEADER
+from coordlib.contrib.web.after_vote import ResponseBody
 from coordlib.contrib.web.callee import join_request, note_response, prepare_callee
 from coordlib.contrib.web.headers import ENVIRON_KEY
 from coordlib.contrib.web.paths import JoinablePaths
@@ -178,7 +180,7 @@ class TransactionMiddleware:
         COORDLIB_PATHS = ["POST /shops/*/orders/"]
 
     The ORM takes part in the transaction (see `register_databases`). The view's branch is finished when it returns its
-    response, so a streaming body is produced outside the transaction.
+    response, so a streaming body can read, but can only write in `with coordlib.independent():`.
 
     Only the endpoints in the setting `COORDLIB_PATHS` join. It corresponds to the argument `paths` of
     `coordlib.contrib.web.ASGIMiddleware`.
@@ -235,7 +237,9 @@ class TransactionMiddleware:
             with transaction:
                 for observe in join_observers:
                     observe(request.method, request.path, get_response, request)
+                body = ResponseBody.of_request()
                 response = get_response(request)
+                _guard_body(response, body)
                 cookies = [("Set-Cookie", cookie.OutputString()) for cookie in response.cookies.values()]
                 note_response(transaction, response.status_code, [*response.items(), *cookies])
         except Exception as error:
@@ -243,6 +247,17 @@ class TransactionMiddleware:
             response = response_for_exception(request, error)
         response[VOTE_HEADER] = transaction.vote
         return response
+
+
+def _guard_body(response: Any, body: ResponseBody) -> None:
+    """Keep the code that streams or closes `response` from writing."""
+    # A server can send a file more efficiently if it is left as it is.
+    if response.streaming and getattr(response, "file_to_stream", None) is None:
+        iterate = body.aiterate if response.is_async else body.iterate
+        response.streaming_content = iterate(response.streaming_content)
+    # An ordinary response is not changed, because an outer middleware may pickle it for a cache.
+    if response.streaming or response.close != HttpResponseBase.close.__get__(response):
+        response.close = partial(body.close, response.close)
 
 
 def _report_rollbacks(view: View, atomic_aliases: list[str]) -> View:

@@ -15,11 +15,13 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from coordlib.api.context.lookup import request_scope
-from coordlib.api.context.scope import Scope, changed_context
+from coordlib.api.context.scope import Scope, changed_context, current_context
 from coordlib.api.transactions.joining import AsyncCalleeTransaction, CalleeTransaction
+from coordlib.contrib.web.after_vote import AfterVote, ResponseBody
 from coordlib.contrib.web.callee import note_response
 from coordlib.contrib.web.headers import REJECTED_VOTE, VOTE_HEADER
 from coordlib.errors import AuthenticationError, TransactionAborted
+from coordlib.patches.thread_pools import current_job
 
 if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
@@ -87,6 +89,9 @@ class HeldASGIResponse:
     released earlier if it outgrows `_HELD_BYTES_MAX` or the transaction's time is up, and uncommitted changes then
     abort the transaction.
 
+    The same applies while a thread that has written is still running, because a mounted WSGI application sends its
+    response from such a thread.
+
     Attributes:
         transaction_block: The transaction's `async with` block. Closing it makes the transaction vote.
         has_started: True once the start of the response is being passed to the server.
@@ -103,6 +108,10 @@ class HeldASGIResponse:
         self._held_bytes = 0
         self._serving_request = ExitStack()  # stays open after the vote, until `end_request`
         self._transaction_scope: Scope | None = None
+        self._after_vote: AfterVote | None = None
+        # The context of the outer middlewares, whose `send` is not subject to `_after_vote`.
+        self._outer_block = current_context.get().block
+        self._outer_job = current_job.get()
 
     async def enter_transaction(self) -> None:
         """
@@ -110,10 +119,16 @@ class HeldASGIResponse:
 
         The mark keeps the objects that ORM sessions have loaded usable after the vote, for example by a streamed body.
         """
+        # Hide the transaction of a test client, or the request would fall back into it after the vote.
+        self._serving_request.enter_context(changed_context(block=None))
         await self.transaction_block.enter_async_context(self._transaction)
         self._transaction_scope = request_scope()
         assert self._transaction_scope is not None
         self._serving_request.enter_context(self._transaction_scope.serving_request())
+        # The vote may take place in another task, so the guard has to be in the context before that is copied.
+        self._after_vote = AfterVote(self._transaction_scope, has_begun=False)
+        current_job.set(self._after_vote)
+        self._serving_request.callback(current_job.set, self._outer_job)
 
     def end_request(self) -> None:
         self._serving_request.close()
@@ -131,14 +146,21 @@ class HeldASGIResponse:
             await self.release()
 
     async def _forward(self, message: Message) -> None:
-        await self._send_to_server(message)
+        job = current_job.get()
+        current_job.set(self._outer_job)
+        try:
+            with changed_context(block=self._outer_block):
+                await self._send_to_server(message)
+        finally:
+            current_job.set(job)
         if message["type"] in _BODY_TYPES and not message.get("more_body"):
             self.has_ended = True
 
     def _should_hold(self) -> bool:
+        scope = self._transaction_scope
         return (
-            self._transaction_scope is not None
-            and self._transaction_scope.has_unfinished_sessions()
+            scope is not None
+            and (scope.has_unfinished_sessions() or scope.jobs.are_writing)
             and self._held_bytes <= _HELD_BYTES_MAX
             and self._transaction.remaining() > 0
         )
@@ -155,6 +177,8 @@ class HeldASGIResponse:
         decoded = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in app_headers]
         note_response(self._transaction, start["status"], decoded)  # a status of 400 or above fails the transaction
         await self.transaction_block.aclose()  # the transaction votes here
+        assert self._after_vote is not None
+        self._after_vote.has_begun = True
 
         # Replace any vote that the application has passed on, because `note_response` has included it in ours.
         headers = [header for header in app_headers if header[0].lower() != _ASGI_VOTE_HEADER]
@@ -175,11 +199,11 @@ class HeldWSGIResponse:
         self._early_chunks: list[bytes] = []  # what the application has already produced of the body
         self._later_chunks: Iterator[bytes] = iter(())
         self._is_released = False
-        self._transaction_scope: Scope | None = None
+        self._after_vote: ResponseBody | None = None
 
     def run(self, app: WSGIApplication, environ: WSGIEnvironment) -> None:
         """Call the application, and iterate over its body only as far as is needed to learn the status."""
-        self._transaction_scope = request_scope()
+        self._after_vote = ResponseBody.of_request()
         self._body = app(environ, self._record_start)
         self._later_chunks = iter(self._body)
         if not self.status:  # a generator starts its response before its first chunk
@@ -204,11 +228,9 @@ class HeldWSGIResponse:
         return self
 
     def __iter__(self) -> Iterator[bytes]:
-        return itertools.chain(self._early_chunks, self._later_chunks)
+        assert self._after_vote is not None
+        return itertools.chain(self._early_chunks, self._after_vote.iterate(self._later_chunks))
 
     def close(self) -> None:
-        if hasattr(self._body, "close"):
-            # Closing the body runs Flask's `call_on_close` functions. They count as part of the request, so that any
-            # messages that they send to a task queue wait for the commit.
-            with changed_context(request=self._transaction_scope):
-                self._body.close()
+        if self._after_vote is not None and hasattr(self._body, "close"):
+            self._after_vote.close(self._body.close)  # this also runs Flask's `call_on_close` functions

@@ -42,6 +42,7 @@ from coordlib.api.context.scope import Scope, ScopeRole, current_context, leave_
 from coordlib.api.locks.holds import context_holds, hold_references
 from coordlib.integrations.starlette import STARLETTE
 from coordlib.patches import Function, Library, PatchSet, PrivateName, When
+from coordlib.patches.thread_pools import leave_voted_request
 from coordlib.system import fork
 
 if TYPE_CHECKING:
@@ -225,9 +226,10 @@ async def _run_if_committed(start: _TaskCall, outcome: _Outcome | None) -> None:
         is_committed = await asyncio.wrap_future(outcome.is_committed)
         if not is_committed:
             return
+    # A dependency with `yield` may commit the task's writes after the task has returned, and so outside the
+    # `IndependentBlock` below. That commit must not be taken for a part of the request or of its transaction.
+    leave_voted_request()
     if not is_deferring():  # the transaction has committed, or there is none
-        # A dependency with `yield` may commit the task's writes after the task has returned, and so outside the
-        # `IndependentBlock` below. That commit must not be taken for a part of the transaction that has finished.
         leave_finished_transactions()
     with IndependentBlock():
         await start()
