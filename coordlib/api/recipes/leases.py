@@ -207,8 +207,8 @@ class Lease(_LeaseBase):
                 last longer in the same way as a key in a map: see `Map.put`.
 
         Raises:
-            TransactionRefused: The caller is in a function that `@transactional` may retry. Nothing was acquired. Use
-                `Cluster.on_commit` or `coordlib.independent`.
+            TransactionRefused: The caller is a callee, or a function that `@transactional` may retry. Nothing was
+                acquired. Use `Cluster.on_commit` or `coordlib.independent`.
         """
         grant = self._node.run(self._acquire_gen(unique_name(), ttl), "leases.acquire", self.name)
         if grant is not None and running_loop() is not None:

@@ -1,8 +1,8 @@
 """
-The check that a lock does not pass on before Django has committed the `atomic()` block around it.
+Finding the `atomic()` blocks around the caller, so that no lock passes on and no hook runs before they have committed.
 
-Every lock makes this check, whether or not a database is registered. So this module must not import or configure
-Django, load a database's backend, or fail on a version of Django that coordlib does not support.
+Every lock and `cluster.on_commit` look for them, whether or not a database is registered. So this module must not
+import or configure Django, load a database's backend, or fail on a version of Django that coordlib does not support.
 """
 
 from __future__ import annotations
@@ -13,12 +13,13 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 
+from coordlib.frameworks import CommitRegistrar
 from coordlib.operations.aio import running_loop
 
 if TYPE_CHECKING:
     from coordlib.databases.django.internals import Connection
 
-__all__ = ["explain_early_release", "last_used"]
+__all__ = ["explain_early_release", "last_used", "open_atomic_blocks"]
 
 last_used: Final[ContextVar[dict[str, Connection]]] = ContextVar("coordlib_django_connections")
 """
@@ -44,6 +45,22 @@ def explain_early_release(exempt_aliases: Collection[str] = ()) -> str:
                     "`with cluster.transaction(), cluster.lock(name):` also works with ATOMIC_REQUESTS"
                 )
     return ""
+
+
+def open_atomic_blocks() -> list[CommitRegistrar]:
+    """Return Django's `on_commit` for each connection of this thread whose `atomic()` block is going to commit."""
+    # The connection of a coroutine's `sync_to_async` calls may be in the block of another coroutine by now.
+    if "django.db" not in sys.modules or running_loop() is not None:
+        return []
+    with suppress(Exception):  # another version of Django may lack anything that is used here
+        return [wrapper.on_commit for wrapper in _opened_connections() if _will_run_hooks(wrapper)]
+    return []
+
+
+def _will_run_hooks(wrapper: Any) -> bool:
+    """Return True if the connection is in a block whose end commits. It does not in a test, or without autocommit."""
+    is_in_test_case = any(block._from_testcase for block in wrapper.atomic_blocks)
+    return _is_in_atomic(wrapper) and wrapper.commit_on_exit and not is_in_test_case
 
 
 def _opened_connections() -> list[Any]:

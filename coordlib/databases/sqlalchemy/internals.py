@@ -44,6 +44,7 @@ __all__ = [
     "connect_outside_pool",
     "connecting_through",
     "connections_of",
+    "connections_opened_by",
     "expire_unchanged",
     "extras_for",
     "greenlet_spawn",
@@ -54,6 +55,7 @@ __all__ = [
     "is_streaming",
     "isolation_level_of",
     "loads_attribute",
+    "outside_begin_block",
     "raise_as_dbapi_error",
     "replay_checkout",
     "require_private_names",
@@ -105,6 +107,25 @@ def connections_of(session: Session) -> set[Connection]:
     if transaction is None:
         return set()
     return {connection for connection, *_ in list(transaction._connections.values())}
+
+
+def connections_opened_by(session: Session) -> set[Connection]:
+    """Like `connections_of`, but leave out any connection to which the application has bound the session."""
+    transaction = session.get_transaction()
+    if transaction is None:
+        return set()
+    return {connection for connection, _, _, is_own in list(transaction._connections.values()) if is_own}
+
+
+@contextmanager
+def outside_begin_block(session: Session) -> Iterator[None]:
+    """Let the block use a session whose `with session.begin()` has committed but is still being exited."""
+    begin_block = session._trans_context_manager
+    session._trans_context_manager = None
+    try:
+        yield
+    finally:
+        session._trans_context_manager = begin_block
 
 
 def is_server_side(context: Any) -> bool:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, suppress
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from functools import partial
 
 import pytest
@@ -117,3 +117,49 @@ async def test_a_task_that_outlives_its_attempt_can_claim_only_after_a_commit(cl
     aborted, committed = await asyncio.gather(*tasks, return_exceptions=True)
     assert isinstance(aborted, UsageError)
     assert committed is True
+
+
+def call_service(cluster: coordlib.Cluster, handler: Callable[[], object]) -> None:
+    @cluster.participant("loyalty")
+    class Loyalty:
+        def visit(self) -> None:
+            handler()
+
+    cluster.host_services()
+    cluster.service("loyalty").visit()
+
+
+def call_over_http(cluster: coordlib.Cluster, handler: Callable[[], object]) -> None:
+    def serve(header: str) -> str:
+        with cluster.join_transaction(header, "visit") as transaction:
+            handler()
+        return transaction.vote
+
+    with cluster.export_transaction("visit") as call:
+        call.receive(Context().run(serve, call.header))
+
+
+@threads_only
+@pytest.mark.parametrize("place", ["directly", "new block"])
+@pytest.mark.parametrize("call", [call_service, call_over_http])
+def test_a_callee_cannot_claim(cluster: coordlib.Cluster, claim: Claim, call: Callable[..., None], place: str) -> None:
+    errors = []
+
+    def handler() -> None:
+        try:
+            PLACES[place](cluster, claim)
+        except TransactionRefused as error:
+            errors.append(str(error))
+
+    with suppress(TransactionAborted), cluster.transaction():
+        call(cluster, handler)
+    assert ["its caller may retry" in error for error in errors] == [True]
+    assert claim()
+
+
+@threads_only
+@pytest.mark.parametrize("call", [call_service, call_over_http])
+def test_a_callee_can_claim_independently(cluster: coordlib.Cluster, claim: Claim, call: Callable[..., None]) -> None:
+    with cluster.transaction():
+        call(cluster, lambda: within(coordlib.independent(), claim))
+    assert not claim()
