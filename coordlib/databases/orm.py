@@ -145,8 +145,10 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
         with self._voting():
             if self._branch is None:
                 vote = Vote.READ_ONLY
-            elif self._has_failed_with_only_locks and self._branch.can_drop_row_locks():
-                # The database confirms that there is nothing to commit, so unlock the rows now, before the decision.
+            elif self.has_only_undone_writes or (
+                self._has_failed_with_only_locks and self._branch.can_drop_row_locks()
+            ):
+                # There is nothing to commit, so unlock the rows now, before the decision.
                 self._branch.rollback()
                 self._release(Ending.ROLLED_BACK)
                 return Vote.READ_ONLY
@@ -174,7 +176,7 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
     # so that one thread can drive several branches at once. None means that the plain method must be called instead.
 
     def prepare_stages(self) -> Stages | None:
-        if self._branch is None or self._has_failed_with_only_locks:
+        if self._branch is None or self.has_only_undone_writes or self._has_failed_with_only_locks:
             return None  # `prepare` handles these cases
         stages = self._branch.prepare_stages()
         return None if stages is None else self._prepare_stages(stages)

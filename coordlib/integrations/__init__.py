@@ -37,13 +37,24 @@ from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Final
 
 from coordlib.errors import ConfigError
-from coordlib.frameworks import task_detectors
+from coordlib.frameworks import iterator_attributes, task_detectors
+from coordlib.integrations.arguments import ITERATOR_ATTRIBUTES
 from coordlib.integrations.tasks import is_task
 from coordlib.system.triggers import CREATION, MAY_BE_CALLEE, SERVING_CALL, START, TRANSACTION, VIEW_BATCH
 
 if TYPE_CHECKING:
     # These modules are imported by name. Listing them lets a bundler such as PyInstaller find them.
-    from coordlib.integrations import callees, dramatiq, flask, huey, hypercorn, orms, rq, uvicorn  # noqa: F401
+    from coordlib.integrations import (  # noqa: F401
+        callees,
+        dramatiq,
+        flask,
+        huey,
+        hypercorn,
+        orms,
+        rq,
+        thread_jobs,
+        uvicorn,
+    )
     from coordlib.integrations.celery import deferral, replacement, shutdown  # noqa: F401
     from coordlib.integrations.django import mail, views  # noqa: F401
     from coordlib.integrations.starlette import background, errors, threads  # noqa: F401
@@ -54,7 +65,9 @@ __all__ = ["ADAPTERS", "MODULES", "register"]
 # fires after the application has imported the library's module. It is written as "module:attribute", relative to this
 # package.
 TABLE: Final = (
+    (TRANSACTION, "anyio", "thread_jobs:ANYIO.install"),
     (TRANSACTION, "asgiref.sync", "django:check_asgiref"),
+    (TRANSACTION, "asgiref.sync", "thread_jobs:ASGIREF.install"),
     (TRANSACTION, "celery.app.task", "celery.replacement:REPLACEMENT.install"),
     (TRANSACTION, "django.core.handlers", "django.views:HANDLERS.install"),
     (TRANSACTION, "django.db", "orms:guard_django"),
@@ -107,6 +120,7 @@ _ADAPTERS: Final = (
 def register() -> None:
     """Connect the table to its triggers, without importing or patching anything. `coordlib` calls this once."""
     task_detectors.append(is_task)
+    iterator_attributes.update(ITERATOR_ATTRIBUTES)
     for trigger, library, function in TABLE:
         trigger.add(library, partial(_call, library, function))
     for library, module in MODULES.items():

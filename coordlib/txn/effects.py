@@ -123,11 +123,11 @@ class Effects:
     a series of statements that commit or roll back together.
 
     Args:
-        on_effect: Called for each effect and each change in a session, in the context of the code that causes it.
+        before_write: Called on the thread that is about to write. It may raise to refuse the write.
     """
 
-    def __init__(self, on_effect: Callable[[], None]) -> None:
-        self._on_effect = on_effect
+    def __init__(self, before_write: Callable[[], None]) -> None:
+        self.before_write = before_write
         self._lock = threading.RLock()
         # A session's change has None here, until `after_flush` moves the write that has sent it to its place.
         self._effects: list[Effect | None] = []
@@ -157,7 +157,6 @@ class Effects:
     # -- participants other than ORMs
 
     def note_buffered(self) -> Effect:
-        self._on_effect()
         with self._lock:
             latest = self._effects[-1] if self._effects else None
             if latest is not None and latest.kind is _Kind.BUFFERED and self._is_latest(latest.position):
@@ -165,13 +164,13 @@ class Effects:
             return self._add(_Kind.BUFFERED, _BUFFERED)
 
     def note_call(self, source: str) -> None:
-        self._on_effect()
+        self.before_write()
         with self._lock:
             self._add(_Kind.CALL, source)
 
     def note_driver(self, source: str) -> None:
         """Record that the application has a driver's connection, and so may write to it at any time from now on."""
-        self._on_effect()
+        self.before_write()
         with self._lock:
             self._add(_Kind.DRIVER, source)
 
@@ -181,7 +180,7 @@ class Effects:
         """Record a statement that is about to run, and return its effect unless it only reads."""
         kind = _kind_of(statement)
         if kind is not None:
-            self._on_effect()
+            self.before_write()
         with self._lock:
             record = self._connections[connection]
             record.failed_at = None
@@ -260,7 +259,6 @@ class Effects:
     # -- the changes that a session has in memory
 
     def note_change(self, session: object) -> None:
-        self._on_effect()
         with self._lock:
             positions = self._unflushed.setdefault(session, _Changes()).positions
             if not (positions and self._is_latest(positions[-1])):
@@ -310,6 +308,11 @@ class Effects:
         return [effect for effect in effects if effect.kind is _Kind.WRITE and effect.source in databases]
 
     # -- the rules
+
+    def has_only_undone_writes(self, database: str) -> bool:
+        with self._lock:
+            own = [effect for effect in self._effects if effect is not None and effect.source == database]
+            return bool(own) and all(effect.is_undone for effect in own)
 
     def find_leftovers(self) -> list[Leftover]:
         """Return the work that the rollbacks have left behind, which is half of something."""

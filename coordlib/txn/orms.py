@@ -300,10 +300,13 @@ class FrameworkBranch(Branch[Any]):
         has_request_failed: Whether the web request has failed. A branch that has locked rows without changing any
             normally prepares, to keep the locks until the outcome. After a failure, it may roll back and vote READ_ONLY
             instead.
+        has_only_undone_writes: If this is set, the branch rolls back and votes READ_ONLY. Its database would still
+            count it as having written.
     """
 
     is_callee = False
     has_request_failed = False
+    has_only_undone_writes = False
 
     def session_for(self, transaction: CurrentTransaction) -> object:
         """Return the object that the application gets from `Transaction.enlist`. By default, this is the connection."""

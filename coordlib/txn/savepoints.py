@@ -20,18 +20,27 @@ import weakref
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import Final, Protocol
 
 from coordlib.txn.effects import Effect, Effects
 
-__all__ = ["Savepoints", "Store", "Undo"]
+__all__ = ["Savepoints", "Store", "StoreChange", "Undo"]
 
 _FOREIGN_WORK: Final = "a savepoint has undone the work of a task that ran beside it"
 
 
+class StoreChange(Enum):
+    """The kind of a change to a store."""
+
+    WRITE = auto()  # a write to the replicated state, or a hook
+    MESSAGE = auto()  # it follows the outcome even if it comes after the block, so it cannot leave a job half done
+    SAFEGUARD = auto()  # a guard or an on-abort hook, which does nothing unless something else goes wrong
+
+
 class Undo(Protocol):
     def __call__(self, *, keeps_safeguards: bool) -> None:
-        """Return a store to an earlier state. The *safeguards* are guards and on-abort hooks."""
+        """Return a store to an earlier state."""
 
 
 class Store(Protocol):
@@ -115,18 +124,21 @@ class Savepoints:
         if savepoint.has_foreign_work:
             self._doom(_FOREIGN_WORK)
 
-    def before_change(self, store: Store, *, is_safeguard: bool = False) -> None:
+    def before_change(self, store: Store, change: StoreChange) -> None:
         """Record that the caller is about to change `store`, whose lock it holds."""
+        if change is StoreChange.WRITE:
+            self.effects.before_write()
         with self._lock:
             self._mark_foreign_work()
             for savepoint in self._open:
                 if store not in savepoint.undos:
                     savepoint.undos[store] = store.save()
-            if not is_safeguard:
+            if change is not StoreChange.SAFEGUARD:
                 self.effects.note_buffered()
 
     def note_kept_elsewhere(self) -> Effect:
         """Record buffered work that is in no store. Its keeper must drop it if the returned effect is undone."""
+        self.effects.before_write()
         with self._lock:
             self._mark_foreign_work()
             return self.effects.note_buffered()

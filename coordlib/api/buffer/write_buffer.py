@@ -50,7 +50,7 @@ from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import FOREVER_MS, Do, OpGen
 from coordlib.system import fork
 from coordlib.txn.aborts import TransactionFault
-from coordlib.txn.savepoints import Savepoints, Undo
+from coordlib.txn.savepoints import Savepoints, StoreChange, Undo
 from coordlib.txn.transaction import StateChange, TransactionRecord
 from coordlib.txn.work import Work
 from coordlib.wire.messages import RequestKind
@@ -624,7 +624,7 @@ class WriteBuffer:
         if self.is_read_only:
             raise self._refuse_write()
         if self.savepoints is not None:
-            self.savepoints.before_change(self)
+            self.savepoints.before_change(self, StoreChange.WRITE)
         if guard is not None:
             self._guards[guard] = None
 
@@ -633,7 +633,7 @@ class WriteBuffer:
         with self.mutex:
             self._check_usable()
             if self.savepoints is not None:
-                self.savepoints.before_change(self, is_safeguard=True)
+                self.savepoints.before_change(self, StoreChange.SAFEGUARD)
             self._guards[guard] = None
 
     def _check_usable(self) -> None:

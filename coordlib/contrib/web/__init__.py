@@ -123,7 +123,7 @@ class ASGIMiddleware:
         app = FastAPI()
         app.add_middleware(ASGIMiddleware, cluster=cluster, paths=["POST /orders"])
 
-    The handler's branch is finished when its response starts, so a streaming body runs outside the transaction. But if
+    The handler's branch is finished when its response starts, so a streaming body can read but not write. But if
     a SQLAlchemy session still has to be committed at that point, as by a dependency with `yield`, the response waits
     until the application has returned. Starlette's background tasks run after the commit, and not after an abort.
 
@@ -294,8 +294,8 @@ class WSGIMiddleware:
         app = Flask(__name__)
         app.wsgi_app = WSGIMiddleware(app.wsgi_app, cluster, paths=["POST /orders"])
 
-    The handler's branch is finished once it has returned and called `start_response`, so the body is iterated outside
-    the transaction. The argument `paths` is the same as for `ASGIMiddleware`.
+    The handler's branch is finished once it has returned and called `start_response`, so the body can read but not
+    write while it is iterated. The argument `paths` is the same as for `ASGIMiddleware`.
 
     Args:
         flask_g: The names in Flask's `g` that hooks need, such as `["tenant"]`. Do not list connections, which the

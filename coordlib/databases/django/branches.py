@@ -278,7 +278,7 @@ class SavepointBranch(FrameworkBranch):
         if self._connection.needs_rollback:
             self.rollback()
             raise BranchFailed(f"the branch in {self.resource.name!r} was marked for rollback")
-        if not self._may_have_written:
+        if self.has_only_undone_writes or not self._may_have_written:
             self.commit()
             return Vote.READ_ONLY
         self._connection.owner = None

@@ -187,6 +187,11 @@ class Checkout:
         return bool(self._borrower.impact & Impact.CHANGES)
 
     @property
+    def has_own_writes(self) -> bool:
+        """Whether it has certainly written since its last commit or rollback, outside coordlib's transactions."""
+        return not self.is_shared and Impact.WRITES in self._borrower.impact
+
+    @property
     def has_unfinished_work(self) -> bool:
         """Whether it has unfinished work, which would be lost or misplaced if its session passed to another caller."""
         if self.is_shared:

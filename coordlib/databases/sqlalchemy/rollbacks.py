@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from coordlib.databases.sqlalchemy.enlisted import EnlistedSession
 from coordlib.databases.sqlalchemy.registered import RegisteredEngine
 from coordlib.databases.sqlalchemy.session_state import connected_engines, engines_to_flush
 from coordlib.txn.orms import CurrentTransaction
@@ -28,8 +29,12 @@ class RollbackReporter:
 
     def note_change(self, session: Session, *_: object) -> None:
         """Report that an object has been added, changed or deleted."""
-        if (transaction := self._find_transaction()) is not None:
-            transaction.savepoints.effects.note_change(session)
+        if (transaction := self._find_transaction()) is None:
+            return
+        effects = transaction.savepoints.effects
+        if isinstance(session, EnlistedSession):  # coordlib will flush it; other sessions' changes prevent the commit
+            effects.before_write()
+        effects.note_change(session)
 
     def before_flush(self, session: Session, *_: object) -> None:
         if (transaction := self._find_transaction()) is not None:

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import cache, partial
 from typing import Any, Final
 
-from coordlib.databases.sqlalchemy import catalogue, internals
+from coordlib.databases.sqlalchemy import catalogue, commit_hooks, internals
 from coordlib.databases.sqlalchemy.enlisted import EnlistedSession
 from coordlib.databases.sqlalchemy.ownership import SessionOwnership, UsedSessions
 from coordlib.databases.sqlalchemy.pool import IN_USE
@@ -75,6 +75,7 @@ class _SessionWatcher:
         peek = self._peek
 
         def report_and_call(session: Session, /, *arguments: Any, **options: Any) -> Any:
+            commit_hooks.note_use(session)
             if peek() is not None or "_coordlib" in session.__dict__:
                 if internals.loads_attribute(options):
                     # SQLAlchemy is in the middle of filling in an object, as in a lazy load. `before_read` might expire
@@ -114,7 +115,9 @@ class _SessionWatcher:
 
         def report_and_change(state: InstanceState[Any], /, *arguments: Any, **options: Any) -> None:
             session = state.session if state.session_id else None
-            if session is not None and self._report(session, SessionOwnership.before_change, state) is not None:
+            if session is not None:
+                commit_hooks.note_use(session)
+                self._report(session, SessionOwnership.before_change, state)
                 self.rollbacks.note_change(session)
             method(state, *arguments, **options)
 
@@ -129,12 +132,12 @@ class _SessionWatcher:
     def before_commit(self, session: Session) -> None:
         """Report the commit, and refuse it if `after_commit` listeners would run before the real one."""
         transaction = self._report(session, SessionOwnership.before_commit)
-        if transaction is None or not session.dispatch.after_commit:
+        listeners = commit_hooks.application_listeners(session)
+        if transaction is None or not listeners:
             return
         for engine in engines_in_use(session):
             resource = engine.resource_in(transaction)
             if resource is not None and not resource.early_listeners:
-                listeners = session.dispatch.after_commit
                 names = ", ".join(getattr(listener, "__qualname__", repr(listener)) for listener in listeners)
                 raise transaction.refuse("configuration", _EARLY_LISTENERS.format(names))
 
@@ -172,4 +175,5 @@ def watch_sessions(
     }
     for name, listener in listeners.items():
         event.listen(Session, name, listener, insert=True)  # ahead of the application's own listeners
+    commit_hooks.watch_commits()
     return listeners

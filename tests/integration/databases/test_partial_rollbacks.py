@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from contextvars import Context, copy_context
 from typing import Any
 
 import pytest
 from django import db as django_db
-from django.db import connection
+from django.db import connection, connections
 from django.db.transaction import atomic, on_commit, savepoint, savepoint_rollback
 from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError, IntegrityError
@@ -178,6 +181,37 @@ def test_a_guard_outlasts_the_atomic_block_that_has_set_it(shop: Shop) -> None:
             raise LookupError
         shop.announce()
     assert shop.committed() == []
+
+
+@pytest.mark.usefixtures("django")
+def test_a_caller_that_rolls_back_after_a_declined_call_ends_quietly(shop: Shop) -> None:
+    with shop.transaction(), suppress(LookupError), atomic():
+        insert("order")
+        shop.announce()
+        services.call(shop.cluster, lambda tx: tx.fail("declined"))
+        raise LookupError
+    assert shop.committed() == []
+    assert rows() == ["taken"]
+
+
+@only_postgresql
+@pytest.mark.usefixtures("django")
+def test_a_job_that_has_written_a_row_and_is_still_running_prevents_the_commit(shop: Shop) -> None:
+    has_debited = threading.Event()
+    has_ended = threading.Event()
+
+    def transfer() -> None:
+        insert("debit")
+        has_debited.set()
+        has_ended.wait(60)
+        Context().run(connections.close_all)
+
+    with ThreadPoolExecutor(1) as pool:
+        with shop.aborting("still running in a thread"):
+            pool.submit(copy_context().run, transfer)
+            assert has_debited.wait(60)
+        has_ended.set()
+    assert rows() == ["taken"]
 
 
 # --- SQLAlchemy

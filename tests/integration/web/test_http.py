@@ -318,7 +318,7 @@ def test_a_handler_cannot_accidentally_leave_the_transaction_through_another_clu
 def test_a_wsgi_generator_takes_part_until_its_first_chunk(shop: Shop) -> None:
     def app(environ: Any, start_response: Any) -> Iterator[bytes]:
         for name in ("first", "second"):
-            with shop.transaction() as tx:
+            with shop.transaction() if name == "first" else coordlib.independent(), shop.transaction() as tx:
                 tx.enlist(shop.database).execute(INSERT, [name])
             if name == "first":
                 start_response("200 OK", [])
