@@ -15,7 +15,7 @@ application sets it up itself, and in `coordlib.integrations` if coordlib does s
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Final, Protocol
 
@@ -29,6 +29,7 @@ __all__ = [
     "like_a_request",
     "orm_transaction_finders",
     "task_detectors",
+    "upload_finders",
 ]
 
 HookContext = Callable[[], AbstractContextManager[object]]
@@ -86,6 +87,9 @@ The attribute in which a class's instances hold an iterator, by the qualified na
 
 None means that they neither hold nor are one. `coordlib.integrations` provides the entries.
 """
+
+upload_finders: Final[list[Callable[[Sequence[object]], list[object] | None]]] = []
+"""Functions that return the uploaded files of a view, given its arguments. `coordlib.integrations` provides them."""
 
 independent_aliases: Final[set[str]] = set()
 """

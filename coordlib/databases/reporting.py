@@ -18,9 +18,11 @@ _SQLALCHEMY_SAVEPOINT: Final = "sa_savepoint_"  # the beginning of the names tha
 
 
 @contextmanager
-def reporting(savepoints: Savepoints, connection: object, database: str, statement: Statement) -> Iterator[None]:
-    """Report the `statement` that the block runs on `connection`. `database` is the label of its participant."""
-    effect = savepoints.effects.note_statement(connection, database, statement)
+def reporting(
+    savepoints: Savepoints, connection: object, database: str, statement: Statement, sql: str = ""
+) -> Iterator[None]:
+    """Report the `statement` that the block runs on `connection`. See `Effects.note_statement`."""
+    effect = savepoints.effects.note_statement(connection, database, statement, sql)
     try:
         yield
     except Exception as error:

@@ -37,8 +37,8 @@ from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Final
 
 from coordlib.errors import ConfigError
-from coordlib.frameworks import iterator_attributes, task_detectors
-from coordlib.integrations.arguments import ITERATOR_ATTRIBUTES
+from coordlib.frameworks import iterator_attributes, task_detectors, upload_finders
+from coordlib.integrations.arguments import ITERATOR_ATTRIBUTES, find_uploads
 from coordlib.integrations.tasks import is_task
 from coordlib.system.triggers import CREATION, MAY_BE_CALLEE, SERVING_CALL, START, TRANSACTION, VIEW_BATCH
 
@@ -121,6 +121,7 @@ def register() -> None:
     """Connect the table to its triggers, without importing or patching anything. `coordlib` calls this once."""
     task_detectors.append(is_task)
     iterator_attributes.update(ITERATOR_ATTRIBUTES)
+    upload_finders.append(find_uploads)
     for trigger, library, function in TABLE:
         trigger.add(library, partial(_call, library, function))
     for library, module in MODULES.items():

@@ -1,10 +1,12 @@
-"""The classes for which `__next__` does not show whether a function can consume an instance that it is given."""
+"""What a function can consume of the arguments that it is given, where `__next__` does not show that."""
 
 from __future__ import annotations
 
-from typing import Final
+import sys
+from collections.abc import Sequence
+from typing import Any, Final
 
-__all__ = ["ITERATOR_ATTRIBUTES"]
+__all__ = ["ITERATOR_ATTRIBUTES", "find_uploads"]
 
 ITERATOR_ATTRIBUTES: Final = {
     # These stand for a file, such as an uploaded one, without being iterators.
@@ -17,3 +19,36 @@ ITERATOR_ATTRIBUTES: Final = {
     "werkzeug.local.LocalProxy": None,
 }
 """The entries of `coordlib.frameworks.iterator_attributes`."""
+
+_REQUEST_CLASSES: Final = (
+    ("django.http.request", "HttpRequest"),
+    ("rest_framework.request", "Request"),
+    ("starlette.requests", "Request"),
+)
+
+
+def find_uploads(arguments: Sequence[object]) -> list[object] | None:
+    """Return the fields that a view's request has parsed so far, or None unless the request can have files."""
+    request = _request_of(arguments)
+    if request is None or not request.headers.get("Content-Type", "").lower().startswith("multipart/"):
+        return None
+    parsed = vars(request)  # the public attributes would parse the body
+    form: Any = parsed.get("_form")
+    if hasattr(form, "multi_items"):  # Starlette
+        return [value for _, value in form.multi_items()]
+    files: Any = parsed.get("_files", parsed.get("files"))
+    if hasattr(files, "lists"):  # Django and Flask
+        return [file for _, values in files.lists() for file in values]
+    return []
+
+
+def _request_of(arguments: Sequence[object]) -> Any:
+    for module, name in _REQUEST_CLASSES:
+        if (request_class := getattr(sys.modules.get(module), name, None)) is not None:
+            for argument in arguments:
+                if issubclass(type(argument), request_class):  # `isinstance` would evaluate a lazy object
+                    return argument
+    flask = sys.modules.get("flask")
+    if flask is not None and flask.has_request_context():
+        return flask.request._get_current_object()
+    return None

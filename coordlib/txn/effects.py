@@ -14,7 +14,8 @@ Invariant: the transaction commits only if all of these hold.
    has failed, what follows that statement is the handling of the error, and may stay. A session undoes no buffered
    work, because the application has not marked where the work begins, and may go on to repeat only its SQL.
 3. If all writes to a database were rolled back, nothing is left from before the last of them. The exception is a single
-   duplicate key that is followed by a read, which is how get-or-create loses a race.
+   duplicate key that is followed by a read, which is how get-or-create loses a race. Its savepoint may have further
+   writes before the duplicate, as for an inherited model, if the same query comes just before and just after it.
 
 The rules are checked at the end, because nested savepoints roll back one after another. They cannot tell a retried
 insert from an audit row that replaces a failed order, so an effect from before both is allowed to commit.
@@ -25,10 +26,12 @@ This module does no I/O.
 from __future__ import annotations
 
 import threading
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from operator import attrgetter
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -55,7 +58,7 @@ _ON_DRIVER: Final = (
 _BEFORE_LOSS: Final = (
     "all writes to {database} were rolled back, so the earlier work of {source} cannot commit. Let the error leave "
     "the transaction, or do that work after those writes or in `with coordlib.independent():`. To skip a row that "
-    "exists, use get_or_create() or INSERT ... ON CONFLICT DO NOTHING"
+    "exists, use get_or_create(), or commit an INSERT ... ON CONFLICT DO NOTHING"
 )
 
 
@@ -99,6 +102,13 @@ class _Rollback(NamedTuple):
     databases: Collection[str]  # those of a session, or none for a savepoint
 
 
+class _Duplicate(NamedTuple):
+    """Writes that were rolled back after a duplicate key. The next read shows whether that was a get-or-create."""
+
+    writes: list[Effect]
+    start: int  # the position at which the rollback began
+
+
 @dataclass(slots=True)
 class _Connection:
     """What an ORM's connection has done since its last commit or rollback."""
@@ -135,8 +145,9 @@ class Effects:
         self._rollbacks: list[_Rollback] = []
         self._connections: defaultdict[object, _Connection] = defaultdict(_Connection)
         self._unflushed: WeakKeyDictionary[object, _Changes] = WeakKeyDictionary()  # by session
-        self._losses: list[Effect] = []  # the writes that were rolled back, apart from those of a get-or-create
-        self._duplicates: dict[str, Effect] = {}  # by database, a loss that the next read shows to be a get-or-create
+        self._losses: set[Effect] = set()  # the writes that were rolled back, apart from those of a get-or-create
+        self._duplicates: dict[str, _Duplicate] = {}  # by database
+        self._queries: dict[int, int] = {}  # the latest position of each query, by the hash of its text
 
     def mark(self) -> int:
         """Return the position of the next effect."""
@@ -176,8 +187,8 @@ class Effects:
 
     # -- an ORM's statements
 
-    def note_statement(self, connection: object, database: str, statement: Statement) -> Effect | None:
-        """Record a statement that is about to run, and return its effect unless it only reads."""
+    def note_statement(self, connection: object, database: str, statement: Statement, sql: str) -> Effect | None:
+        """Record a statement that is about to run, and return its effect unless it only reads. `sql` may be ""."""
         kind = _kind_of(statement)
         if kind is not None:
             self.before_write()
@@ -188,9 +199,16 @@ class Effects:
                 effect = self._add(kind, database)
                 record.effects.append(effect)
                 return effect
-            if database in self._duplicates and statement.savepoint is None and not statement.settings:
-                self._losses.remove(self._duplicates.pop(database))
+            if statement.savepoint is None and not statement.settings:
+                self._note_read(database, sql)
             return None
+
+    def _note_read(self, database: str, sql: str) -> None:
+        duplicate = self._duplicates.pop(database, None)
+        if duplicate is not None and (len(duplicate.writes) == 1 or self._queries.get(hash(sql)) == duplicate.start):
+            self._losses.difference_update(duplicate.writes)
+        if sql:
+            self._queries[hash(sql)] = len(self._effects)
 
     def note_failure(self, connection: object, effect: Effect | None, *, is_duplicate: bool) -> None:
         """Record that a statement has failed. `effect` is what `note_statement` has returned for it."""
@@ -228,8 +246,8 @@ class Effects:
             record = self._connections.pop(connection, None)
             if record is None:
                 return
-            if writes := self._undo(record.effects):
-                start = min(write.start for write in writes)
+            start = min((effect.start for effect in record.effects if effect.kind is _Kind.WRITE), default=0)
+            if writes := self._undo(record.effects, start):
                 stop = self.mark() if record.failed_at is None else record.failed_at
                 self._rollbacks.append(_Rollback(range(start, stop), [writes[0].source]))
 
@@ -241,19 +259,18 @@ class Effects:
                 if effect is not None and effect.kind is _Kind.BUFFERED:
                     effect.is_undone = True
             own = self._connections[connection].effects
-            undone = []
-            while own and own[-1].position >= start:
-                undone.append(own.pop())
-            self._undo(undone)
+            kept_count = bisect_left(own, start, key=attrgetter("position"))
+            self._undo(own[kept_count:], start)
+            del own[kept_count:]
 
-    def _undo(self, effects: list[Effect]) -> list[Effect]:
-        """Record that one connection's `effects` are gone, and return the writes among them."""
+    def _undo(self, effects: list[Effect], start: int) -> list[Effect]:
+        """Record that a rollback to the position `start` has undone `effects`, and return the writes among them."""
         for effect in effects:
             effect.is_undone = True
         writes = [effect for effect in effects if effect.kind is _Kind.WRITE]
-        self._losses += writes
-        if _is_lone_duplicate(writes):
-            self._duplicates[writes[0].source] = writes[0]
+        self._losses.update(writes)
+        if writes and writes[-1].is_duplicate:
+            self._duplicates[writes[-1].source] = _Duplicate(writes, start)
         return writes
 
     # -- the changes that a session has in memory
@@ -298,7 +315,7 @@ class Effects:
                 return
             for database in databases:
                 if not self._writes_of_flush(changes, [database]):  # otherwise those count as the loss
-                    self._undo([self._add(_Kind.WRITE, database)])
+                    self._undo([self._add(_Kind.WRITE, database)], changes.positions[0])
             self._rollbacks.append(_Rollback(range(changes.positions[0], self.mark()), databases))
 
     def _writes_of_flush(self, changes: _Changes, databases: Collection[str]) -> list[Effect]:
@@ -337,7 +354,7 @@ class Effects:
 
     def _left_before_losses(self) -> Iterator[Leftover]:
         survivors = self._surviving()
-        last_losses = {loss.source: loss.position for loss in sorted(self._losses, key=lambda loss: loss.position)}
+        last_losses = {loss.source: loss.position for loss in sorted(self._losses, key=attrgetter("position"))}
         for database, position in last_losses.items():
             own = [effect for effect in survivors if effect.source == database]
             # A stored function that follows the loss may have repeated the write.

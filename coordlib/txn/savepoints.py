@@ -27,7 +27,10 @@ from coordlib.txn.effects import Effect, Effects
 
 __all__ = ["Savepoints", "Store", "StoreChange", "Undo"]
 
-_FOREIGN_WORK: Final = "a savepoint has undone the work of a task that ran beside it"
+_FOREIGN_WORK: Final = (
+    "a savepoint has undone the work of a task that ran beside it. Run a block that may fail, such as that of "
+    "get_or_create(), before or after the transaction's other tasks"
+)
 
 
 class StoreChange(Enum):

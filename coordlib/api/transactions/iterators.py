@@ -4,7 +4,7 @@ Noticing that a run of a `@transactional` function has consumed one of its argum
 A retry gets the same arguments. If one of them is a generator or a file that the first run has read, the retry would
 find it empty, do nothing, and commit. So the conflict is raised instead, unless the argument is provably untouched.
 
-Only the arguments themselves are examined, and not the objects that they contain.
+Apart from the arguments themselves, this examines lists of iterators, and the files of the request that a view serves.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from functools import lru_cache
 from io import IOBase
 
-from coordlib.frameworks import iterator_attributes
+from coordlib.frameworks import iterator_attributes, upload_finders
 
 __all__ = ["IteratorArguments"]
 
@@ -26,19 +26,39 @@ class IteratorArguments:
         self._consumed = ""
         self._starts: list[tuple[str, object, object]] = []  # the description, the iterator and its initial position
         for key, value in (*enumerate(args, 1), *kwargs.items()):
-            iterator = _iterator_in(value)
-            if iterator is not None:
+            for iterator in _iterators_in(value):
                 self._starts.append((f"argument {key!r} ({type(value).__name__})", iterator, _position_of(iterator)))
+        self._arguments = (*args, *kwargs.values())
+        uploads = self._find_uploads()
+        self._may_have_uploads = uploads is not None
+        self._upload_starts = {id(file): _position_of(file) for file in uploads or ()}
 
     def __bool__(self) -> bool:
-        return bool(self._starts)
+        return bool(self._starts) or self._may_have_uploads
 
     def find_consumed(self) -> str:
         """Return a description of an argument that may have been consumed, or "". Once found, it stays consumed."""
-        for description, iterator, start in self._starts:
+        # The function may have parsed the request itself, and its files then began at position 0.
+        files = self._find_uploads() or []
+        uploads = [("request's uploaded file", file, self._upload_starts.get(id(file), 0)) for file in files]
+        for description, iterator, start in self._starts + uploads:
             if not self._consumed and (start is None or _position_of(iterator) != start):
                 self._consumed = description
         return self._consumed
+
+    def _find_uploads(self) -> list[object] | None:
+        for find in upload_finders:
+            if (fields := find(self._arguments)) is not None:
+                return [iterator for field in fields for iterator in _iterators_in(field)]
+        return None
+
+
+def _iterators_in(value: object) -> list[object]:
+    """Return the iterators that `value` stands for. A list is only searched if its first item is one."""
+    items: Sequence[object] = value if type(value) is list or type(value) is tuple else [value]
+    if not items or _iterator_in(items[0]) is None:
+        return []
+    return [iterator for iterator in map(_iterator_in, items) if iterator is not None]
 
 
 def _iterator_in(value: object) -> object | None:

@@ -169,12 +169,7 @@ class _TransactionBase:
         connection is enlisted, because coordlib does not see its statements, and if a task outside of the block has
         written in the meantime, because its work is undone too.
         """
-        scope = self._scope
-        if scope.role is ScopeRole.SERVICE:
-            raise UsageError(
-                "a service changes no replicated state, so savepoints are for the application that began it"
-            )
-        return scope.savepoint()
+        return self._scope.savepoint()
 
     # -- hooks
 

@@ -176,7 +176,8 @@ def _guard(find_any_transaction: FindTransaction, connection: Connection, sql: o
     branch.before_statement(statement)
     transaction = branch.resource.find_transaction()
     assert transaction is not None  # otherwise `_connection_for` would have raised
-    return reporting(transaction.savepoints, connection, label_of(branch.resource.name), statement)
+    text = sql if isinstance(sql, str) else ""
+    return reporting(transaction.savepoints, connection, label_of(branch.resource.name), statement, text)
 
 
 def _guard_outside(

@@ -19,7 +19,7 @@ from weakref import ref
 
 from coordlib.databases.row_locks import explain_earlier_lock
 from coordlib.databases.sqlalchemy import internals
-from coordlib.sql.statements import Impact
+from coordlib.sql.statements import Impact, Statement
 
 # isort: split
 from sqlalchemy.pool import PoolProxiedConnection
@@ -71,6 +71,7 @@ class Borrower:
         locked_table: A table in which `connection` holds implicit locks, or "". It is only used in error messages.
         streams: SQLAlchemy's execution contexts for the results that `connection` has streamed since its last commit or
             rollback.
+        first_savepoints: The names of the savepoints on `connection` that precede all of its writes.
         has_left: Whether it has stopped using the shared connection.
         is_enlisted: Whether it is the session from `Transaction.enlist`. The application never commits that session,
             so it would not notice if its work were lost. Any rollback of it therefore fails the branch.
@@ -84,6 +85,7 @@ class Borrower:
     lock_count: int = 0
     locked_table: str = ""
     streams: list[ref[Any]] = field(default_factory=list)
+    first_savepoints: set[str] = field(default_factory=set)
     has_left: bool = False
     is_enlisted: bool = False
 
@@ -98,6 +100,18 @@ class Borrower:
             if Impact.RELEASES_ADVISORY in impact:
                 lock_count -= 1
             self.lock_count = max(0, lock_count)
+
+    def note_own_statement(self, statement: Statement) -> None:
+        """Record a statement on its own connection. A rollback of all its writes takes `WRITES` out of `impact`."""
+        self.note(statement.impact)
+        if statement.savepoint is None:
+            return
+        verb, name = statement.savepoint
+        if verb == "rollback" and name in self.first_savepoints:
+            self.impact &= ~Impact.WRITES
+        self.first_savepoints.discard(name)
+        if verb == "savepoint" and Impact.WRITES not in self.impact:
+            self.first_savepoints.add(name)
 
     @property
     def is_busy(self) -> bool:

@@ -391,6 +391,9 @@ class Checkout:
     def note(self, impact: Impact) -> None:
         self._borrower.note(impact)
 
+    def note_own_statement(self, statement: Statement) -> None:
+        self._borrower.note_own_statement(statement)
+
     def note_stream(self, context: object) -> None:
         """Record a result that is about to be streamed, unless it will belong to a transaction."""
         if not self.is_shared and self._registered.find_transaction() is None:
@@ -428,7 +431,7 @@ class Checkout:
                 outside.running(statement, self._registered.find_transaction()),
                 beside_batch(outside.dbapi_connection, outside.dialect, statement),
             ):
-                self.note(statement.impact)
+                self.note_own_statement(statement)
                 yield
             return
         transaction, shared, label = self._membership

@@ -127,7 +127,7 @@ class RegisteredEngine:
         checkout.has_raw_cursor = False  # the latest cursor was SQLAlchemy's, and not opened by the application
         statement = describe(sql, self.sql_dialect, parameters)
         if statement is not PLAIN_READ:
-            checkout.note(statement.impact)
+            checkout.note_own_statement(statement)
 
 
 def _set_options(connection: Connection, options: dict[str, Any]) -> bool:

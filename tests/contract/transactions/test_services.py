@@ -342,8 +342,6 @@ def test_a_service_method_runs_in_the_transaction_of_its_caller(cluster: coordli
                 observed.append(tx)
                 with pytest.raises(UsageError, match="application that began"):
                     tx.before_commit(list)
-                with pytest.raises(UsageError, match="application that began"), tx.savepoint():
-                    pass
                 with pytest.raises(coordlib.errors.ResourceNotTwoPhase, match="'local'"):
                     tx.enlist(local)
 

@@ -116,6 +116,16 @@ def test_only_the_hooks_of_a_rolled_back_savepoint_are_dropped(shop: Shop) -> No
     assert shop.seen == [["a"]]
 
 
+def test_a_hook_does_not_wait_for_a_session_whose_only_write_was_undone_by_a_savepoint(shop: Shop) -> None:
+    """After a get-or-create that has found its row, the session has no reason to commit."""
+    session = shop.session()
+    with suppress(Undo), session.begin_nested():
+        session.execute(INSERT)
+        raise Undo
+    shop.add_hook()
+    assert shop.seen == [[]]
+
+
 def test_a_hook_can_load_an_object_even_after_another_hook_has_raised(shop: Shop) -> None:
     session = shop.session()
     with pytest.raises(ZeroDivisionError), session.begin():

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import Context, copy_context
+from functools import partial
 from typing import Any
 
 import pytest
@@ -133,6 +134,28 @@ def test_earlier_work_commits_after_a_duplicate_only_if_the_row_is_then_read(sho
     with shop.transaction():
         create()
         rows()
+    assert shop.committed() == ANNOUNCED
+
+
+@only_postgresql
+@pytest.mark.usefixtures("django")
+def test_a_get_or_create_with_several_writes_is_recognised_by_its_repeated_query(shop: Shop) -> None:
+    """`get_or_create` runs these statements for a model with a parent table, or with a `pre_save` receiver."""
+
+    def create() -> None:
+        with suppress(django_db.IntegrityError), atomic():
+            insert("parent")
+            insert("taken")
+        rows()
+
+    with shop.aborting("all writes to .* were rolled back"):
+        rows()
+        shop.charge()
+        create()
+    with shop.transaction():
+        shop.announce()
+        rows()
+        create()
     assert shop.committed() == ANNOUNCED
 
 
@@ -408,6 +431,22 @@ def test_a_call_of_a_hosted_service_in_a_failed_block_matters_only_if_it_has_wri
         orders.place("price")
         shop.announce()
     assert shop.committed() == ANNOUNCED
+
+
+def test_a_hosted_service_can_drop_its_hooks_with_a_savepoint(shop: Shop) -> None:
+    @shop.cluster.participant("mailer")
+    class Mailer:
+        def send(self) -> None:
+            for name in "failed", "mail":
+                with suppress(LookupError), shop.cluster.current_transaction().savepoint():
+                    shop.cluster.on_commit(partial(shop.from_hooks.append, name))
+                    if name == "failed":
+                        raise LookupError
+
+    shop.cluster.host_services()
+    with shop.transaction():
+        shop.cluster.service("mailer").send()
+    assert shop.committed() == ["mail"]
 
 
 @only_psycopg
