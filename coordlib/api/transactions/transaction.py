@@ -129,9 +129,10 @@ class _TransactionBase:
         Report a failure that your code has caught, with the same effect as an exception that leaves a nested block.
 
         If this process has joined a remote caller's transaction and has written anything, it votes to abort. If it has
-        written nothing, it votes read-only, and the caller can still commit, unless an HTTP request with an unsafe
-        method, such as POST, then ends in a 5xx. In any other transaction, this method is the same as `doom`. Pass the
-        exception if you have it, so that a conflict is recognized.
+        written nothing, it votes read-only and reports the failure. After a request with an unsafe method, such as
+        POST, the caller can then commit only if it was `expecting` that, and never after a 5xx. In any other
+        transaction, this method is the same as `doom`. Pass the exception if you have it, so that a conflict is
+        recognized.
         """
         self._scope.fail(why or "fail() was called")
 
@@ -161,8 +162,8 @@ class _TransactionBase:
         Return a context manager for a part of the transaction that may fail on its own.
 
         If an exception leaves the `with` block, its changes to the replicated state, its hooks and its deferred tasks
-        are discarded, and the exception propagates. A nested `atomic()` or `begin_nested()` does the same, and also
-        undoes its own SQL.
+        are discarded, and the exception propagates. A nested `atomic()` or `begin_nested()` does the same, except that
+        it also undoes its own SQL, and keeps guards and `on_abort` hooks.
 
         The transaction can no longer commit if the block leaves anything behind: SQL that no such ORM block has rolled
         back, a call that has written, or a nested transaction block that has failed. The same is true if a driver's
@@ -191,7 +192,8 @@ class _TransactionBase:
         The hook runs outside the transaction. Its exceptions are logged instead of being raised.
 
         The hook also runs if the block raises `HeuristicOutcome`. After `TransactionOutcomeUnknown`, it runs in the
-        background if the transaction turns out to have committed. A cancellation during the commit waits for the hook.
+        background if the cluster's log shows that the transaction has committed. The log has no record of one with a
+        single database or service and nothing else. A cancellation during the commit waits for the hook.
 
         In a hosted service or an HTTP callee, the hook runs in that process when the outcome arrives: on a new thread,
         or in the event loop of an `AsyncCluster`. The caller waits for such hooks for up to a second.
