@@ -88,7 +88,7 @@ The attribute in which a class's instances hold an iterator, by the qualified na
 None means that they neither hold nor are one. `coordlib.integrations` provides the entries.
 """
 
-upload_finders: Final[list[Callable[[Sequence[object]], list[object] | None]]] = []
+upload_finders: Final[list[Callable[[Sequence[object]], list[object]]]] = []
 """Functions that return the uploaded files of a view, given its arguments. `coordlib.integrations` provides them."""
 
 independent_aliases: Final[set[str]] = set()

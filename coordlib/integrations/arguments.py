@@ -20,34 +20,33 @@ ITERATOR_ATTRIBUTES: Final = {
 }
 """The entries of `coordlib.frameworks.iterator_attributes`."""
 
-_REQUEST_CLASSES: Final = (
+_VIEW_ARGUMENTS: Final = (
     ("django.http.request", "HttpRequest"),
+    ("django.views.generic.base", "View"),
     ("rest_framework.request", "Request"),
     ("starlette.requests", "Request"),
 )
 
 
-def find_uploads(arguments: Sequence[object]) -> list[object] | None:
-    """Return the fields that a view's request has parsed so far, or None unless the request can have files."""
+def find_uploads(arguments: Sequence[object]) -> list[object]:
+    """Return the files, and possibly other fields, that the request of a view with these `arguments` has parsed."""
     request = _request_of(arguments)
-    if request is None or not request.headers.get("Content-Type", "").lower().startswith("multipart/"):
-        return None
-    parsed = vars(request)  # the public attributes would parse the body
+    parsed = {} if request is None else vars(request)  # the public attributes would parse the body
     form: Any = parsed.get("_form")
     if hasattr(form, "multi_items"):  # Starlette
         return [value for _, value in form.multi_items()]
     files: Any = parsed.get("_files", parsed.get("files"))
     if hasattr(files, "lists"):  # Django and Flask
         return [file for _, values in files.lists() for file in values]
-    return []
+    return list(files.values()) if isinstance(files, dict) else []  # REST framework's `FileUploadParser`
 
 
-def _request_of(arguments: Sequence[object]) -> Any:
-    for module, name in _REQUEST_CLASSES:
-        if (request_class := getattr(sys.modules.get(module), name, None)) is not None:
+def _request_of(arguments: Sequence[object]) -> object:
+    for module, name in _VIEW_ARGUMENTS:
+        if (cls := getattr(sys.modules.get(module), name, None)) is not None:
             for argument in arguments:
-                if issubclass(type(argument), request_class):  # `isinstance` would evaluate a lazy object
-                    return argument
+                if issubclass(type(argument), cls):  # `isinstance` would evaluate a lazy object
+                    return vars(argument).get("request") if name == "View" else argument
     flask = sys.modules.get("flask")
     if flask is not None and flask.has_request_context():
         return flask.request._get_current_object()

@@ -14,8 +14,8 @@ Invariant: the transaction commits only if all of these hold.
    has failed, what follows that statement is the handling of the error, and may stay. A session undoes no buffered
    work, because the application has not marked where the work begins, and may go on to repeat only its SQL.
 3. If all writes to a database were rolled back, nothing is left from before the last of them. The exception is a single
-   duplicate key that is followed by a read, which is how get-or-create loses a race. Its savepoint may have further
-   writes before the duplicate, as for an inherited model, if the same query comes just before and just after it.
+   duplicate key that is followed by a read, which is how get-or-create loses a race. Further writes may precede the
+   duplicate, as for an inherited model, if they flush a single object or if Django repeats its query around them.
 
 The rules are checked at the end, because nested savepoints roll back one after another. They cannot tell a retried
 insert from an audit row that replaces a failed order, so an effect from before both is allowed to commit.
@@ -107,6 +107,7 @@ class _Duplicate(NamedTuple):
 
     writes: list[Effect]
     start: int  # the position at which the rollback began
+    is_one_row: bool  # also true for an object that has a row in each of its parents' tables
 
 
 @dataclass(slots=True)
@@ -205,7 +206,7 @@ class Effects:
 
     def _note_read(self, database: str, sql: str) -> None:
         duplicate = self._duplicates.pop(database, None)
-        if duplicate is not None and (len(duplicate.writes) == 1 or self._queries.get(hash(sql)) == duplicate.start):
+        if duplicate is not None and (duplicate.is_one_row or self._queries.get(hash(sql)) == duplicate.start):
             self._losses.difference_update(duplicate.writes)
         if sql:
             self._queries[hash(sql)] = len(self._effects)
@@ -270,7 +271,7 @@ class Effects:
         writes = [effect for effect in effects if effect.kind is _Kind.WRITE]
         self._losses.update(writes)
         if writes and writes[-1].is_duplicate:
-            self._duplicates[writes[-1].source] = _Duplicate(writes, start)
+            self._duplicates[writes[-1].source] = _Duplicate(writes, start, is_one_row=len(writes) == 1)
         return writes
 
     # -- the changes that a session has in memory
@@ -307,15 +308,19 @@ class Effects:
             for position in changes.positions:
                 self._effects[position] = last
 
-    def discard_changes(self, session: object, databases: Collection[str]) -> None:
+    def discard_changes(self, session: object, databases: Collection[str], *, is_one_object: bool = False) -> None:
         """Record that the session's changes to `databases` are rolled back without a successful flush."""
         with self._lock:
             changes = self._unflushed.pop(session, None)
             if changes is None or not databases:
                 return
             for database in databases:
-                if not self._writes_of_flush(changes, [database]):  # otherwise those count as the loss
+                writes = self._writes_of_flush(changes, [database])
+                duplicate = self._duplicates.get(database)
+                if not writes:
                     self._undo([self._add(_Kind.WRITE, database)], changes.positions[0])
+                elif is_one_object and duplicate is not None and duplicate.writes == writes:
+                    self._duplicates[database] = duplicate._replace(is_one_row=True)
             self._rollbacks.append(_Rollback(range(changes.positions[0], self.mark()), databases))
 
     def _writes_of_flush(self, changes: _Changes, databases: Collection[str]) -> list[Effect]:

@@ -17,11 +17,12 @@ from __future__ import annotations
 
 import threading
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Final, Protocol
+from itertools import takewhile
+from typing import Final, NamedTuple, Protocol
 
 from coordlib.txn.effects import Effect, Effects
 
@@ -48,7 +49,7 @@ class Undo(Protocol):
 
 class Store(Protocol):
     def save(self) -> Undo:
-        """Return a function that undoes the changes from now on. It is called at most once."""
+        """Return a function that undoes the changes from now on."""
 
 
 @dataclass(eq=False)
@@ -56,11 +57,28 @@ class _Savepoint:
     owner: object
     name: str
     start: int  # the position of its first effect
+    is_inside_all: bool  # whether it began inside all the savepoints that were open
     undos: dict[Store, Undo] = field(default_factory=dict)
     has_foreign_work: bool = False
 
 
-_entered: ContextVar[Iterable[_Savepoint]] = ContextVar("coordlib_savepoints", default=())
+class _Entry(NamedTuple):
+    """An item in the linked list of the savepoints that a task has entered. It is dead once its savepoint has ended."""
+
+    savepoint: weakref.ref[_Savepoint]
+    outer: _Entry | None
+
+
+_entered: ContextVar[_Entry | None] = ContextVar("coordlib_savepoints", default=None)
+
+
+def _live_entries() -> Iterator[_Entry]:
+    """Yield an entry for each savepoint that the caller is inside, innermost first."""
+    entry = _entered.get()
+    while entry is not None:
+        if entry.savepoint() is not None:
+            yield entry
+        entry = entry.outer
 
 
 class Savepoints:
@@ -69,7 +87,8 @@ class Savepoints:
 
     A savepoint is identified by its `owner` and its `name`. The owner of a SAVEPOINT statement is the connection that
     `effects` knows. As in SQL, the newest savepoint of a name hides the older ones, and ending a savepoint also ends
-    the later ones of its owner.
+    the later ones of its owner. An application may leave thousands of them open, so the usual operations visit only the
+    newest ones.
 
     Args:
         doom: Prevents the commit.
@@ -86,10 +105,9 @@ class Savepoints:
 
     def begin(self, owner: object, name: str = "") -> None:
         with self._lock:
-            savepoint = _Savepoint(owner, name, self.effects.mark())
+            savepoint = _Savepoint(owner, name, self.effects.mark(), self._is_caller_inside_all())
             self._open.append(savepoint)
-        # Nothing resets the variable. The set is weak, so a savepoint drops out once it has ended.
-        _entered.set(weakref.WeakSet([savepoint, *_entered.get()]))
+        _entered.set(_Entry(weakref.ref(savepoint), outer=next(_live_entries(), None)))
 
     def release(self, owner: object, name: str = "") -> None:
         """End a savepoint and keep its work. Do nothing if it is not open."""
@@ -133,9 +151,11 @@ class Savepoints:
             self.effects.before_write()
         with self._lock:
             self._mark_foreign_work()
-            for savepoint in self._open:
-                if store not in savepoint.undos:
-                    savepoint.undos[store] = store.save()
+            lacking = list(takewhile(lambda savepoint: store not in savepoint.undos, reversed(self._open)))
+            if lacking:
+                undo = store.save()
+                for savepoint in lacking:
+                    savepoint.undos[store] = undo
             if change is not StoreChange.SAFEGUARD:
                 self.effects.note_buffered()
 
@@ -146,9 +166,17 @@ class Savepoints:
             self._mark_foreign_work()
             return self.effects.note_buffered()
 
+    def _is_caller_inside_all(self) -> bool:
+        """Return True if the caller is certainly inside every open savepoint."""
+        if not self._open:
+            return True
+        innermost = next(_live_entries(), None)
+        newest = self._open[-1]
+        return newest.is_inside_all and innermost is not None and innermost.savepoint() is newest
+
     def _mark_foreign_work(self) -> None:
-        if self._open and self._has_context():
-            for savepoint in set(self._open).difference(_entered.get()):
+        if not self._is_caller_inside_all() and self._has_context():
+            for savepoint in set(self._open).difference(entry.savepoint() for entry in _live_entries()):
                 savepoint.has_foreign_work = True
 
     def _find(self, owner: object, name: str) -> _Savepoint | None:

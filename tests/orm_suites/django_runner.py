@@ -57,8 +57,8 @@ class CoordlibRunner(AtomicRunner):
 
     def call_in_transaction(self, method: Callable[[], None]) -> None:
         with self._cluster.transaction(timeout=30):
-            self._cluster.map("second-participant")["key"] = 1
             method()
+            self._cluster.map("second-participant")["key"] = 1  # an earlier write could not commit after a rollback
 
     def run_suite(self, suite: TestSuite, **options: Any) -> TestResult:
         with coordlib.local() as self._cluster:

@@ -75,7 +75,6 @@ def pytest_sessionfinish() -> None:
 
 def _call_in_transaction(cluster: coordlib.Cluster, test: Callable[[], None]) -> None:
     def call() -> None:
-        cluster.map("second-participant")["key"] = 1
         # @close_open_connections would force the branch's connection back into the pool. The teardown cleans up anyway.
         with patch.object(_testing().engines.testing_reaper, "checkin_all"), _used_connections() as connections:
             test()
@@ -84,6 +83,7 @@ def _call_in_transaction(cluster: coordlib.Cluster, test: Callable[[], None]) ->
         for connection in connections:
             if not connection.closed and not connection.invalidated:
                 connection.connection.rollback()
+        cluster.map("second-participant")["key"] = 1  # an earlier write could not commit if all SQL is rolled back
 
     async def call_async() -> None:
         async with cluster.transaction(timeout=30):

@@ -674,10 +674,10 @@ class WriteBuffer:
 
         def undo(*, keeps_safeguards: bool) -> None:
             with self.mutex:
-                self._writes = writes
-                self._non_map_writes = non_map_writes
+                self._writes = writes.copy()  # an enclosing savepoint may need the original too
+                self._non_map_writes = non_map_writes.copy()
                 if not keeps_safeguards:
-                    self._guards = guards
+                    self._guards = guards.copy()
 
         return undo
 

@@ -29,28 +29,24 @@ class IteratorArguments:
             for iterator in _iterators_in(value):
                 self._starts.append((f"argument {key!r} ({type(value).__name__})", iterator, _position_of(iterator)))
         self._arguments = (*args, *kwargs.values())
-        uploads = self._find_uploads()
-        self._may_have_uploads = uploads is not None
-        self._upload_starts = {id(file): _position_of(file) for file in uploads or ()}
+        self._upload_starts = {id(file): _position_of(file) for file in self._find_uploads()}
 
     def __bool__(self) -> bool:
-        return bool(self._starts) or self._may_have_uploads
+        return bool(self._starts or self._upload_starts)
 
     def find_consumed(self) -> str:
         """Return a description of an argument that may have been consumed, or "". Once found, it stays consumed."""
         # The function may have parsed the request itself, and its files then began at position 0.
-        files = self._find_uploads() or []
+        files = self._find_uploads()
         uploads = [("request's uploaded file", file, self._upload_starts.get(id(file), 0)) for file in files]
         for description, iterator, start in self._starts + uploads:
             if not self._consumed and (start is None or _position_of(iterator) != start):
                 self._consumed = description
         return self._consumed
 
-    def _find_uploads(self) -> list[object] | None:
-        for find in upload_finders:
-            if (fields := find(self._arguments)) is not None:
-                return [iterator for field in fields for iterator in _iterators_in(field)]
-        return None
+    def _find_uploads(self) -> list[object]:
+        fields = [field for find in upload_finders for field in find(self._arguments)]
+        return [iterator for iterator in map(_iterator_in, fields) if iterator is not None]
 
 
 def _iterators_in(value: object) -> list[object]:
@@ -83,7 +79,7 @@ def _classify(cls: type) -> tuple[bool, str | None]:
 
 def _is_output(iterator: object) -> bool:
     """Return True for a file from which nothing can be read, such as a log."""
-    return isinstance(iterator, IOBase) and (iterator.closed or not iterator.readable())
+    return isinstance(iterator, IOBase) and not iterator.closed and not iterator.readable()
 
 
 def _position_of(iterator: object) -> object | None:
@@ -94,6 +90,6 @@ def _position_of(iterator: object) -> object | None:
     if not isinstance(iterator, IOBase):
         return None
     try:
-        return iterator.tell()
-    except (OSError, ValueError):  # it is a pipe, a text file in the middle of a loop, or has been closed
+        return "closed" if iterator.closed else iterator.tell()
+    except OSError:  # it is a pipe, or a text file in the middle of a loop
         return None

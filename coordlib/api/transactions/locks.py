@@ -85,7 +85,7 @@ class LockHistory:
 
     def may_run_again(self, work: Work) -> bool:
         """Return True if the function would be retried if it had a conflict now."""
-        if self._iterators and self._iterators.find_consumed():
+        if self._iterators is not None and self._iterators.find_consumed():
             return False
         if self.retries_left is None:
             # A rollback does not restore an ORM's objects, so a function that has used an ORM is retried only if the

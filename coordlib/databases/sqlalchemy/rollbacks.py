@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 
 from coordlib.databases.sqlalchemy.enlisted import EnlistedSession
 from coordlib.databases.sqlalchemy.registered import RegisteredEngine
-from coordlib.databases.sqlalchemy.session_state import connected_engines, engines_to_flush
+from coordlib.databases.sqlalchemy.session_state import changed_objects, connected_engines, engines_to_flush
 from coordlib.txn.orms import CurrentTransaction
 from coordlib.txn.participants import label_of
 
@@ -78,7 +78,8 @@ class RollbackReporter:
 def _discard_changes(session: Session, transaction: CurrentTransaction) -> None:
     effects = transaction.savepoints.effects
     if effects.has_changes(session):
-        effects.discard_changes(session, _labels(engines_to_flush(session), transaction))
+        databases = _labels(engines_to_flush(session), transaction)
+        effects.discard_changes(session, databases, is_one_object=len(changed_objects(session)) == 1)
 
 
 def _labels(engines: Iterable[RegisteredEngine], transaction: CurrentTransaction) -> list[str]:

@@ -57,6 +57,11 @@ def test_a_list_of_files_is_noticed(cluster: coordlib.Cluster) -> None:
         conflicting_once(cluster, lambda files: files[1].read())([io.BytesIO(b"a"), io.BytesIO(b"b")])
 
 
+def test_a_file_that_the_function_has_closed_is_noticed(cluster: coordlib.Cluster) -> None:
+    with pytest.raises(TransactionConflict, match="consumed its argument 1"):
+        conflicting_once(cluster, lambda file: file.close())(io.BytesIO(b"a"))
+
+
 def test_a_keyword_argument_that_wraps_a_file_is_noticed(cluster: coordlib.Cluster) -> None:
     with tempfile.NamedTemporaryFile() as file:
         file.write(b"apples")

@@ -15,7 +15,7 @@ import pytest
 from django import db as django_db
 from django.db import connection, connections
 from django.db.transaction import atomic, on_commit, savepoint, savepoint_rollback
-from sqlalchemy import text
+from sqlalchemy import Connection, event, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.orm import Session
 
@@ -302,6 +302,21 @@ def test_get_or_create_and_a_retried_insert_keep_the_earlier_work(
         fail_to_insert()
         save(session, "second")
     assert app.db.rows() == ["second", "taken"]
+
+
+@only_psycopg
+def test_get_or_create_may_flush_several_rows_for_one_object(shop: Shop, session: Session) -> None:
+    def add_parent_row(_: object, connection: Connection, __: object) -> None:
+        connection.execute(text("INSERT INTO item VALUES ('parent')"))
+
+    event.listen(Order, "before_insert", add_parent_row, once=True)
+    with shop.transaction(), session:
+        shop.announce()
+        with pytest.raises(IntegrityError), session.begin_nested():
+            session.add(Order(name="taken"))
+        session.get(Order, "taken")
+    event.remove(Order, "before_insert", add_parent_row)
+    assert shop.committed() == ANNOUNCED
 
 
 @only_psycopg

@@ -12,6 +12,7 @@ import flask
 import pytest
 from django.conf import settings
 from django.core.handlers.wsgi import WSGIRequest
+from django.views import View
 from starlette.requests import Request
 from werkzeug.test import EnvironBuilder
 
@@ -35,6 +36,12 @@ def django_upload() -> Iterator[Upload]:
 
 
 @contextmanager
+def django_view_upload() -> Iterator[Upload]:
+    with django_upload() as ([request], get_file):
+        yield [View(request=request)], get_file
+
+
+@contextmanager
 def flask_upload() -> Iterator[Upload]:
     with flask.Flask("shop").request_context(new_environ()):
         yield [], lambda: flask.request.files["invoice"]
@@ -55,7 +62,7 @@ def starlette_upload() -> Iterator[Upload]:
     asyncio.run(request.close())
 
 
-@pytest.mark.parametrize("upload", [django_upload, flask_upload, starlette_upload])
+@pytest.mark.parametrize("upload", [django_upload, django_view_upload, flask_upload, starlette_upload])
 def test_a_view_is_only_retried_until_it_has_read_its_upload(
     cluster: coordlib.Cluster, upload: Callable[[], AbstractContextManager[Upload]]
 ) -> None:
