@@ -36,17 +36,17 @@ class RollbackReporter:
             effects.before_write()
         effects.note_change(session)
 
-    def before_flush(self, session: Session, *_: object) -> None:
-        if (transaction := self._find_transaction()) is not None:
-            transaction.savepoints.effects.before_flush(session)
-
     def after_flush(self, session: Session) -> None:
         if (transaction := self._find_transaction()) is not None:
             transaction.savepoints.effects.after_flush(session, _labels(connected_engines(session), transaction))
 
-    def after_transaction_create(self, _: Session, block: SessionTransaction) -> None:
-        if block.nested and (transaction := self._find_transaction()) is not None:
+    def after_transaction_create(self, session: Session, block: SessionTransaction) -> None:
+        if (transaction := self._find_transaction()) is None:
+            return
+        if block.nested:
             transaction.savepoints.begin(block)
+        elif block.parent is not None:  # a flush runs in a subtransaction
+            transaction.savepoints.effects.before_flush(session)
 
     def after_transaction_end(self, session: Session, block: SessionTransaction) -> None:
         if (transaction := self._find_transaction()) is None:

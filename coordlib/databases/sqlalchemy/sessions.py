@@ -168,7 +168,6 @@ def watch_sessions(
         "after_flush": watcher.after_flush,
         "before_commit": watcher.before_commit,
         "transient_to_pending": watcher.rollbacks.note_change,
-        "before_flush": watcher.rollbacks.before_flush,
         "after_transaction_create": watcher.rollbacks.after_transaction_create,
         "after_transaction_end": watcher.rollbacks.after_transaction_end,
         "after_rollback": watcher.rollbacks.after_rollback,
