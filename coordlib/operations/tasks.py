@@ -154,8 +154,17 @@ def in_task(driver: RequestDriver, operation: OpGen[Any], patience: Patience) ->
 
 
 async def _arun_in_task(driver: RequestDriver, operation: OpGen[T], patience: Patience) -> T:
-    task = asyncio.create_task(arun(driver, operation))
-    return await _outlast_cancellation(task, task, task.cancel, patience)
+    async def run_to_end() -> T | KeyboardInterrupt | SystemExit:
+        try:
+            return await arun(driver, operation)
+        except (KeyboardInterrupt, SystemExit) as interrupt:
+            return interrupt  # a task that raised it would stop the event loop, past the caller's clean-up
+
+    task = asyncio.create_task(run_to_end())
+    outcome = await _outlast_cancellation(task, task, task.cancel, patience)
+    if isinstance(outcome, KeyboardInterrupt | SystemExit):
+        raise outcome
+    return outcome
 
 
 async def _outlast_cancellation(
