@@ -202,7 +202,7 @@ def test_concurrent_calls_of_popitem_need_few_requests_each() -> None:
 def test_a_read_does_not_return_a_write_that_was_undone_during_its_request() -> None:
     member = stocked_member()
     tx = begin()
-    member.before_query = partial(tx.restore_writes, tx.copy_writes())
+    member.before_query = partial(tx.save(), keeps_safeguards=False)
     member.run(stock(tx)._put_gen(1, 99))
     assert member.run(stock(tx)._get_many_gen([1, 2])) == {1: 10, 2: 10}
 
