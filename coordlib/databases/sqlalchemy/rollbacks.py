@@ -36,24 +36,25 @@ class RollbackReporter:
             effects.before_write()
         effects.note_change(session)
 
-    def after_flush(self, session: Session) -> None:
-        if (transaction := self._find_transaction()) is not None:
-            transaction.savepoints.effects.after_flush(session, _labels(connected_engines(session), transaction))
+    @staticmethod
+    def after_flush(session: Session, transaction: CurrentTransaction) -> None:
+        transaction.savepoints.effects.after_flush(session, _labels(connected_engines(session), transaction))
 
     def after_transaction_create(self, session: Session, block: SessionTransaction) -> None:
-        if (transaction := self._find_transaction()) is None:
+        if block.parent is None or (transaction := self._find_transaction()) is None:
             return
         if block.nested:
             transaction.savepoints.begin(block)
-        elif block.parent is not None:  # a flush runs in a subtransaction
+        else:  # a flush runs in a subtransaction
             transaction.savepoints.effects.before_flush(session)
 
     def after_transaction_end(self, session: Session, block: SessionTransaction) -> None:
-        if (transaction := self._find_transaction()) is None:
+        is_subtransaction = block.parent is not None and not block.nested
+        if is_subtransaction or (transaction := self._find_transaction()) is None:
             return
         if block.nested:
             transaction.savepoints.release(block)
-        elif block.parent is None:
+        else:
             # Forget any change that never needed a flush, such as that of an object that was expunged.
             transaction.savepoints.effects.discard_changes(session, databases=())
 

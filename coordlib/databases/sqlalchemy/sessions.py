@@ -127,13 +127,15 @@ class _SessionWatcher:
         transaction = self._report(session, SessionOwnership.claim)
         if transaction is not None:
             UsedSessions.of(transaction).note_flush(session)
-            self.rollbacks.after_flush(session)
+            self.rollbacks.after_flush(session, transaction)
 
     def before_commit(self, session: Session) -> None:
         """Report the commit, and refuse it if `after_commit` listeners would run before the real one."""
         transaction = self._report(session, SessionOwnership.before_commit)
+        if transaction is None:
+            return
         listeners = commit_hooks.application_listeners(session)
-        if transaction is None or not listeners:
+        if not listeners:
             return
         for engine in engines_in_use(session):
             resource = engine.resource_in(transaction)
