@@ -17,8 +17,8 @@ Invariant: the transaction commits only if all of these hold.
    duplicate key that is followed by a read, which is how get-or-create loses a race. Further writes may precede the
    duplicate, as for an inherited model, if they flush a single object or if Django repeats its query around them.
 
-The rules are checked at the end, because nested savepoints roll back one after another. They cannot tell a retried
-insert from an audit row that replaces a failed order, so an effect from before both is allowed to commit.
+The rules are checked at the end, because nested savepoints roll back one after another. They cannot tell a failed
+order from an optional step or a retried insert if its database keeps another row, so an earlier charge then commits.
 
 This module does no I/O.
 """

@@ -150,12 +150,9 @@ class Savepoints:
         if change is StoreChange.WRITE:
             self.effects.before_write()
         with self._lock:
-            self._mark_foreign_work()
-            lacking = list(takewhile(lambda savepoint: store not in savepoint.undos, reversed(self._open)))
-            if lacking:
-                undo = store.save()
-                for savepoint in lacking:
-                    savepoint.undos[store] = undo
+            if self._open:
+                self._mark_foreign_work()
+                self._save(store)
             if change is not StoreChange.SAFEGUARD:
                 self.effects.note_buffered()
 
@@ -165,6 +162,14 @@ class Savepoints:
         with self._lock:
             self._mark_foreign_work()
             return self.effects.note_buffered()
+
+    def _save(self, store: Store) -> None:
+        """Give one copy of `store` to all the savepoints in which it has not changed yet."""
+        lacking = list(takewhile(lambda savepoint: store not in savepoint.undos, reversed(self._open)))
+        if lacking:
+            undo = store.save()
+            for savepoint in lacking:
+                savepoint.undos[store] = undo
 
     def _is_caller_inside_all(self) -> bool:
         """Return True if the caller is certainly inside every open savepoint."""
