@@ -20,6 +20,11 @@ ITERATOR_ATTRIBUTES: Final = {
 }
 """The entries of `coordlib.frameworks.iterator_attributes`."""
 
+_UPLOADS: Final = (
+    ("django.core.files.base", "File"),
+    ("starlette.datastructures", "UploadFile"),
+    ("werkzeug.datastructures", "FileStorage"),
+)
 _VIEW_ARGUMENTS: Final = (
     ("django.http.request", "HttpRequest"),
     ("django.views.generic.base", "View"),
@@ -29,24 +34,35 @@ _VIEW_ARGUMENTS: Final = (
 
 
 def find_uploads(arguments: Sequence[object]) -> list[object]:
-    """Return the files, and possibly other fields, that the request of a view with these `arguments` has parsed."""
+    """Return the files that the request of a view with these `arguments` has parsed so far."""
     request = _request_of(arguments)
-    parsed = {} if request is None else vars(request)  # the public attributes would parse the body
-    form: Any = parsed.get("_form")
-    if hasattr(form, "multi_items"):  # Starlette
-        return [value for _, value in form.multi_items()]
-    files: Any = parsed.get("_files", parsed.get("files"))
-    if hasattr(files, "lists"):  # Django and Flask
-        return [file for _, values in files.lists() for file in values]
-    return list(files.values()) if isinstance(files, dict) else []  # REST framework's `FileUploadParser`
+    if request is None:
+        return []
+    # The public attributes would parse the body, so look into whichever mappings the request already has.
+    upload_classes = _imported(_UPLOADS)
+    fields = (field for value in list(vars(request).values()) for field in _fields_of(value))
+    return [field for field in fields if issubclass(type(field), upload_classes)]
+
+
+def _fields_of(value: Any) -> list[object]:
+    """Return all values of a mapping, including those of a repeated key, or [] for any other object."""
+    if hasattr(type(value), "multi_items"):  # Starlette
+        return [field for _, field in value.multi_items()]
+    if hasattr(type(value), "getlist") and issubclass(type(value), dict):  # Django and Flask
+        return [field for _, fields in value.lists() for field in fields]
+    return list(value.values()) if type(value) is dict else []  # REST framework's `FileUploadParser`
+
+
+def _imported(names: Sequence[tuple[str, str]]) -> tuple[type, ...]:
+    classes = (getattr(sys.modules.get(module), name, None) for module, name in names)
+    return tuple(filter(None, classes))
 
 
 def _request_of(arguments: Sequence[object]) -> object:
-    for module, name in _VIEW_ARGUMENTS:
-        if (cls := getattr(sys.modules.get(module), name, None)) is not None:
-            for argument in arguments:
-                if issubclass(type(argument), cls):  # `isinstance` would evaluate a lazy object
-                    return vars(argument).get("request") if name == "View" else argument
+    for cls in _imported(_VIEW_ARGUMENTS):
+        for argument in arguments:
+            if issubclass(type(argument), cls):  # `isinstance` would evaluate a lazy object
+                return vars(argument).get("request") if cls.__name__ == "View" else argument
     flask = sys.modules.get("flask")
     if flask is not None and flask.has_request_context():
         return flask.request._get_current_object()
