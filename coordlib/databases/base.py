@@ -159,10 +159,12 @@ class BranchBase(Branch[C], Generic[R, C]):
     Attributes:
         connection: The connection for the application's statements.
         database: The database that a server has reported when the branch began.
+        has_notified: Whether the text of a statement has shown a NOTIFY. Only PostgreSQL has that.
     """
 
     resource: R
     database: DatabaseName
+    has_notified = False
 
     OPTIONS: ClassVar[tuple[str, ...]] = ()
     """

@@ -45,6 +45,7 @@ __all__ = [
     "Statement",
     "describe",
     "may_use_tables",
+    "notifies",
     "read_savepoint",
     "releases_advisory_lock",
 ]
@@ -57,6 +58,7 @@ class Impact(Flag):
     READS = auto()  # this is set for every statement
     WRITES = auto()
     MAY_WRITE = auto()  # only the database can tell, as with a call of a stored function
+    NOTIFIES = auto()  # PostgreSQL's NOTIFY, a write that the server does not report
     LOCKS_ROWS = auto()
     LOCKS_TABLE = auto()
     # An *advisory lock* is one that the application names itself, as with `pg_advisory_lock` or `GET_LOCK`.
@@ -136,6 +138,12 @@ def releases_advisory_lock(sql: object, dialect: Dialect) -> bool:
     return may_lock_or_set_config(text) and Impact.RELEASES_ADVISORY in describe(text, dialect).impact
 
 
+def notifies(sql: object) -> bool:
+    """Return True if `sql` runs PostgreSQL's NOTIFY or `pg_notify`. This is as fast as `releases_advisory_lock`."""
+    text = text_of(sql)
+    return "notify" in text.lower() and Impact.NOTIFIES in describe(text, Dialect.POSTGRESQL).impact
+
+
 def may_use_tables(sql: str, dialect: Dialect) -> bool:
     """Return False if `sql` does nothing but set a savepoint, or assign a simple value to a setting."""
     tokens = Lexer(sql, dialect)
@@ -165,11 +173,12 @@ def read_savepoint(sql: str, dialect: Dialect) -> tuple[str, str] | None:
 # The commands whose first word says what they do.
 _IMPACT_BY_FIRST_WORD: Final = {
     **dict.fromkeys(("create", "alter", "drop", "truncate", "rename", "comment", "grant", "revoke"), Impact.WRITES),
-    **dict.fromkeys(("notify", "refresh"), Impact.WRITES),
     **dict.fromkeys(("commit", "end", "rollback", "abort", "xa"), Impact.ENDS_TRANSACTION),
     **dict.fromkeys(("savepoint", "release"), Impact.SAVEPOINT),
     **dict.fromkeys(("show", "pragma", "describe", "desc", "explain", "attach", "detach"), Impact.NONE),
     "lock": Impact.LOCKS_TABLE,
+    "notify": Impact.WRITES | Impact.NOTIFIES,
+    "refresh": Impact.WRITES,
 }
 # The tokens that can follow BEGIN or START TRANSACTION. With any other token, BEGIN may open a block of code.
 _TRANSACTION_MODES: Final = frozenset(
@@ -191,7 +200,7 @@ _IMPACT_BY_FUNCTION: Final = {
         "pg_advisory_unlock": Impact.RELEASES_ADVISORY,
         "pg_advisory_unlock_shared": Impact.RELEASES_ADVISORY,
         "pg_advisory_unlock_all": Impact.RELEASES_ADVISORY,
-        "pg_notify": Impact.WRITES,
+        "pg_notify": Impact.WRITES | Impact.NOTIFIES,
     },
     Dialect.MARIADB: {
         **dict.fromkeys(MARIADB_FUNCTIONS, Impact.NONE),

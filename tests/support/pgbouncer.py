@@ -1,4 +1,4 @@
-"""A temporary PgBouncer in transaction mode."""
+"""A temporary PgBouncer."""
 
 from __future__ import annotations
 
@@ -13,14 +13,16 @@ from coordlib.testing.programs import require_program
 
 class PgBouncer(DatabaseServer):
     """
-    A pooler with two pools, "postgres" and "finish", each of which has a single connection to `server`.
+    A pooler with two pools, "postgres" and "finish", each of which has up to `size` connections to `server`.
 
     Its roles are `coordlib` and `pooled`. It runs as the same user as the server, so that it can reach its socket.
     """
 
     users = PostgreSQLServer.users
 
-    def __init__(self, server: PostgreSQLServer) -> None:
+    def __init__(self, server: DatabaseServer, mode: str = "transaction", size: int = 1) -> None:
+        self._mode = mode
+        self._size = size
         self._program = require_program("pgbouncer", package="pgbouncer")
         self._pools = dict.fromkeys(["postgres", "finish"], f"host={server.directory} dbname=postgres")
         super().__init__()
@@ -50,8 +52,8 @@ class PgBouncer(DatabaseServer):
             "[databases]",
             *(f"{name} = {target}" for name, target in self._pools.items()),
             "[pgbouncer]",
-            "pool_mode = transaction",
-            "default_pool_size = 1",
+            f"pool_mode = {self._mode}",
+            f"default_pool_size = {self._size}",
             f"unix_socket_dir = {self.directory}",
             "listen_port = 5432",  # only part of the socket's name
             "auth_type = trust",

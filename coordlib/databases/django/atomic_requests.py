@@ -18,6 +18,7 @@ from coordlib.databases.django.patching import View
 from coordlib.databases.django.registered import SERVER_KINDS, AliasResource, watching_driver
 from coordlib.databases.postgresql.connection import TransactionStatus
 from coordlib.databases.postgresql.protocol import PostgreSQLBase
+from coordlib.databases.postgresql.writes import TRANSACTION_NUMBER
 from coordlib.databases.row_locks import explain_earlier_lock
 from coordlib.errors import UsageError
 from coordlib.sql.statements import PLAIN_READ, Impact, Statement
@@ -32,8 +33,8 @@ _HARMLESS: Final = Impact.READS | Impact.SAVEPOINT | Impact.UNDOES | Impact.SETS
 """The kinds of work that do not depend on when the database transaction ends."""
 
 _SELECT_MUST_STAY_OPEN: Final = (
-    "SELECT pg_current_xact_id_if_assigned() IS NOT NULL OR current_setting('transaction_isolation') <> 'read "
-    "committed' OR EXISTS (SELECT FROM pg_cursors WHERE name <> '' AND NOT is_holdable)"
+    f"SELECT {TRANSACTION_NUMBER} IS NOT NULL OR current_setting('transaction_isolation') <> 'read committed' "
+    "OR EXISTS (SELECT FROM pg_cursors WHERE name <> '' AND NOT is_holdable)"
 )
 """A query for whether an open transaction in PostgreSQL has writes, a snapshot or a cursor to preserve."""
 

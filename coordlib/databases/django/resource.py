@@ -75,7 +75,7 @@ class Django(AliasResource):
         is_durable: Pass False to accept server settings that could lose prepared branches in a power failure.
         has_markers: Whether to use the marker table on MySQL and MariaDB. See `MariaDB`.
         finish_via: The connection parameters to change for finishing and recovering prepared branches, such as
-            `{"dbname": "shop_finish"}`. PgBouncer in transaction mode needs this. See `PostgreSQL`. It does not apply
+            `{"dbname": "shop_finish"}`. Two-phase commit behind a pooler needs it. See `PostgreSQL`. It does not apply
             to the database that Django's test runner creates.
 
     Raises:
@@ -247,8 +247,9 @@ class Django(AliasResource):
             if self._adapter is None or self._adapter_made_for != wanted:
                 self._connector = AliasConnector(self.alias, self.driver, {})
                 adapter = self._make_adapter(self._connector)
-                if self._finish_via is not None and not self.is_test_database:
-                    adapter.finish_via(self._make_adapter(AliasConnector(self.alias, self.driver, self._finish_via)))
+                if self._finish_via is not None:
+                    changes = {} if self.is_test_database else self._finish_via  # those lead to the real database
+                    adapter.finish_via(self._make_adapter(AliasConnector(self.alias, self.driver, changes)))
                 adapter.open(self.cluster)
                 previous = self._adapter
                 self._adapter = adapter

@@ -26,10 +26,11 @@ from coordlib.databases.postgresql.identity import (
     parse_timeline,
 )
 from coordlib.databases.postgresql.second_route import SecondRoute, locate_gen
+from coordlib.databases.postgresql.writes import TRANSACTION_NUMBER
 from coordlib.errors import ConfigError, HeuristicOutcome, UsageError, invariant
 from coordlib.operations.parallel import Stages
 from coordlib.operations.pool import start_thread
-from coordlib.sql.statements import Dialect, releases_advisory_lock
+from coordlib.sql.statements import Dialect, notifies, releases_advisory_lock
 from coordlib.system import is_readable
 from coordlib.txn.aborts import text_of_error
 from coordlib.txn.advisory import HELD_AT_VOTE, RELEASED_EARLY
@@ -66,7 +67,7 @@ If the application ends the transaction in SQL, its next statement begins anothe
 
 # Four columns: the value of `_BRANCH_SETTING`, the transaction number if there is one, the timeline and the LSN. The
 # caller supplies the last two, by putting `WAL_COLUMNS` or `NO_WAL_COLUMNS` in place of %s.
-_BRANCH_COLUMNS: Final = f"current_setting('{_BRANCH_SETTING}', true), pg_current_xact_id_if_assigned()::text, %s"
+_BRANCH_COLUMNS: Final = f"current_setting('{_BRANCH_SETTING}', true), {TRANSACTION_NUMBER}, %s"
 # Takes each advisory lock of the session again at transaction level, and selects the isolation level and their count.
 # Reading pg_locks covers every way of writing a key, without parsing the application's SQL.
 # pg_locks shows a 64-bit key in two halves with objsubid 1, and a pair of 32-bit keys with objsubid 2.
@@ -87,6 +88,12 @@ _ENDED_IN_SQL: Final = (
     "the application ended the transaction itself; what it committed stays committed. Leave COMMIT and ROLLBACK to "
     "the block that enlisted the connection"
 )
+_NEEDS_FINISH_VIA: Final = (
+    "is behind a connection pooler and has no finish_via, so the transaction was rolled back. Requests that wait for "
+    "a prepared branch's rows could take the whole pool, and block its commit for ever. Name a second pool, as in "
+    'finish_via={"dbname": "shop_finish"}, or the same one if it is in session mode. See '
+    "docs/operate/database-servers.md#pgbouncer"
+)
 _PROBLEM_BY_STATUS: Final[dict[int, str]] = {
     TransactionStatus.INERROR: "a statement failed in it, and the application continued. To ignore an error, run the "
     "statement in a savepoint (`with connection.transaction():`)",
@@ -105,6 +112,7 @@ class ServerSettings(NamedTuple):
     statement_timeout_ms: int  # 0 if there is none
     system: int  # a hash of the server's system identifier, or `UNKNOWN`
     reveals_timeline: bool  # whether it allows the functions in `WAL_COLUMNS`
+    is_behind_pooler: bool
     allows_prepared_statements: bool  # False behind a pooler, unless the application has asked for them
 
 
@@ -173,6 +181,7 @@ class _Branch(BranchBase[PostgreSQLBranchOwner, Any]):
         self._setting_value = f"{text_of(gtid)}/{bqual.hex()}"  # this branch's value of `_BRANCH_SETTING`
         self._gid = ""  # the name for PREPARE TRANSACTION; set at the vote, because it includes the evidence
         self._deferred_sql = ""  # SQL that `PostgreSQLBranch.defer` has left for the next message, if any
+        self._is_behind_pooler = False
 
         # The evidence
         self._system_hash = UNKNOWN  # a hash of the server's system identifier
@@ -230,6 +239,7 @@ class _Branch(BranchBase[PostgreSQLBranchOwner, Any]):
                 location = yield from locate_gen(connection)
                 yield self._call_blocking(partial(second_route.verify, location))
             self.database = DatabaseName(Dialect.POSTGRESQL, server.database)
+            self._is_behind_pooler = server.is_behind_pooler
             self._system_hash = server.system
             if server.reveals_timeline:
                 self._wal_columns = WAL_COLUMNS
@@ -250,7 +260,9 @@ class _Branch(BranchBase[PostgreSQLBranchOwner, Any]):
         return rows
 
     def _note_statement(self, sql: bytes) -> None:
-        """Check whether one of the application's statements releases an advisory lock that the branch does not keep."""
+        """Record whether a statement notifies, or releases an advisory lock that the branch does not keep."""
+        if notifies(sql):
+            self.has_notified = True
         if not self._is_keeping_locks and releases_advisory_lock(sql, Dialect.POSTGRESQL):
             self._has_unlocked_early = True
 
@@ -381,11 +393,18 @@ class _Branch(BranchBase[PostgreSQLBranchOwner, Any]):
         else:
             evidence = yield from self._check_and_read_evidence_gen()
             preamble = "SELECT"  # PostgreSQL accepts a SELECT without columns
+        if evidence is None and self.has_notified:
+            # A commit would send the notification before the decision. With a transaction number, the branch tries to
+            # prepare instead, which the server refuses unless the NOTIFY has been rolled back.
+            self._deferred_sql = "SELECT pg_current_xact_id()"
+            evidence = yield from self._check_and_read_evidence_gen()
         if evidence is None:  # the branch has neither written nor locked a row
-            # Only a commit validates the reads of a serializable transaction, so a rollback would not do. Any NOTIFY
-            # goes out now. (After a write, the server would refuse to prepare a transaction with a NOTIFY.)
+            # Only a commit validates the reads of a serializable transaction, so a rollback would not do.
             yield from self._commit_unprepared_gen(has_written=False)
             return Vote.READ_ONLY
+        if self._is_behind_pooler and self.resource.second_route is None:
+            yield from self._rollback_unprepared_gen()
+            raise _configuration_error(f"{self.resource.name!r} {_NEEDS_FINISH_VIA}")
         self.bqual = with_evidence(self.bqual, evidence)
         self._gid = postgresql_gid(self.resource.cluster, self.gtid, self.bqual)
         self.phase = Phase.PREPARING
@@ -409,14 +428,12 @@ class _Branch(BranchBase[PostgreSQLBranchOwner, Any]):
         # The server's hint names the setting in every language. With asyncpg, only the cause includes the hint.
         names_setting = "max_prepared_transactions" in f"{error} {error.__cause__}"
         if sqlstate_of(error) == NOT_IN_PREREQUISITE_STATE and names_setting:
-            failed = BranchFailed(
+            return _configuration_error(
                 f"{name!r} has max_prepared_transactions = 0, the default, so the transaction was rolled back. Set it "
                 "to 100, for example, in postgresql.conf or your provider's parameters, and restart the server. "
                 "Without it, a transaction can use only this database and locks, and no other databases, services, "
                 "HTTP calls, maps, counters, streams or guards"
             )
-            failed.for_caller = RefusedConfigError(str(failed), reason="configuration")
-            return failed
         # The server refuses to prepare while the session still holds a lock that `keep_advisory_locks` has taken too.
         holds_advisory_lock = "both session-level and transaction-level" in text
         why = HELD_AT_VOTE if holds_advisory_lock else text
@@ -502,6 +519,13 @@ class _Branch(BranchBase[PostgreSQLBranchOwner, Any]):
             self._give_back()
 
 
+def _configuration_error(message: str) -> BranchFailed:
+    """Return the exception for a branch that has been rolled back because its database is not set up to prepare."""
+    failed = BranchFailed(message)
+    failed.for_caller = RefusedConfigError(message, reason="configuration")
+    return failed
+
+
 class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBranchOwner, Any]):
     """A transaction branch on a blocking PostgreSQL connection."""
 
@@ -551,7 +575,7 @@ class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBranchOwner, Any]):
 
     def has_written(self) -> bool:
         try:
-            ((xid,),) = self.resource.run(self._connection.execute("SELECT pg_current_xact_id_if_assigned()::text"))
+            ((xid,),) = self.resource.run(self._connection.execute(f"SELECT {TRANSACTION_NUMBER}"))
         except self._connection.error_class:
             return True  # the server cannot be asked, so assume a write
         return bool(xid)

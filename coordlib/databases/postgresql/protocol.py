@@ -19,9 +19,7 @@ a failed process has left behind. The module `branch` runs one branch on its con
 
 from __future__ import annotations
 
-import logging
 import re
-import threading
 from abc import abstractmethod
 from collections import deque
 from collections.abc import Callable
@@ -53,8 +51,6 @@ from coordlib.txn.branches import Finish, PreparedBranch, ResourceBusy
 from coordlib.txn.gtid import FORMAT_ID, parse_postgresql_gid, postgresql_gid
 
 __all__ = ["PostgreSQLBase"]
-
-log = logging.getLogger("coordlib")
 
 T = TypeVar("T")
 
@@ -127,7 +123,6 @@ class PostgreSQLBase(PostgreSQLBranchOwner):
         # The keys are the driver's connections, and not their wrappers.
         self._settings_by_connection: WeakKeyDictionary[object, ServerSettings] = WeakKeyDictionary()
         self._wal_positions: deque[tuple[bytes, int]] = deque(maxlen=_WAL_POSITIONS_MAX)  # (bqual, LSN)
-        self._pooler_warning = threading.Lock()  # acquired for good by the thread that logs the warning
         self.second_route = None
 
     def finish_via(self, second: Self) -> None:
@@ -247,14 +242,13 @@ class PostgreSQLBase(PostgreSQLBranchOwner):
         # pooler such as PgBouncer, each transaction may use a different server connection, which would lack the
         # statements that psycopg prepares automatically.
         is_behind_pooler = connection.backend_pid != int(backend_pid)
-        if is_behind_pooler and self._cluster is not None and self.second_route is None:
-            self._warn_of_pooler()
         server = ServerSettings(
             version=int(version),
             database=database,
             statement_timeout_ms=int(statement_timeout_ms),
             system=identified.system,
             reveals_timeline=identified.timeline != UNKNOWN,
+            is_behind_pooler=is_behind_pooler,
             allows_prepared_statements=not is_behind_pooler or self._keeps_prepared_statements,
         )
         self._settings_by_connection[connection.driver] = server
@@ -262,17 +256,6 @@ class PostgreSQLBase(PostgreSQLBranchOwner):
 
     def _standby_error(self) -> ReadOnlyServer:
         return ReadOnlyServer(f"{self.name!r} is a standby: connect to the primary (target_session_attrs=read-write)")
-
-    def _warn_of_pooler(self) -> None:
-        if self._pooler_warning.acquire(blocking=False):
-            log.warning(
-                "%r is behind a connection pooler. If that is PgBouncer or a similar pooler in transaction mode, "
-                "requests that wait for a prepared branch's rows can take all of its connections, and block the "
-                "database indefinitely. Give the resource a second pool with finish_via. See "
-                "docs/operate/database-servers.md#pgbouncer",
-                self.name,
-                extra={"event": "transaction.pooler"},
-            )
 
     def forget_server_settings(self, connection: DriverConnection) -> None:
         """Make the next branch on `connection` check again whether the server allows the functions in `WAL_COLUMNS`."""

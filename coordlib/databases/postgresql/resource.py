@@ -60,7 +60,7 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
         is_durable: Pass False to accept a server with `fsync` off, which could lose prepared branches in a power
             failure.
         finish_via: The connection parameters to change for finishing and recovering prepared branches, such as
-            `{"dbname": "shop_finish"}`. PgBouncer in transaction mode needs this. They must lead to the same database
+            `{"dbname": "shop_finish"}`. Two-phase commit behind a pooler needs it. They must lead to the same database
             with the same role, or else `enlist` raises `ConfigError`. `connect` is not called for these connections, so
             with it, give all of their parameters. See docs/operate/database-servers.md#pgbouncer.
         parameters: Further arguments for `psycopg.connect`. `connect_timeout` is 5 s by default, or 2 s for each of

@@ -102,7 +102,7 @@ class SQLAlchemy(EngineResource[Session]):
             statements with which the pool sets up, pings and resets a connection. The default is 5, except that psycopg
             and psycopg2 get 2 for each of several hosts.
         finish_via: The connection parameters to change for finishing and recovering prepared branches, such as
-            `{"dbname": "shop_finish"}`. PgBouncer in transaction mode needs this. See `PostgreSQL`. The engine's
+            `{"dbname": "shop_finish"}`. Two-phase commit behind a pooler needs it. See `PostgreSQL`. The engine's
             `creator` is not called for these connections, so if it has one, give all of their parameters.
         options: `is_durable`, `has_markers` and `idle_max`, as for `PostgreSQL` or `MariaDB`.
 

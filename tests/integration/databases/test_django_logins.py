@@ -150,7 +150,7 @@ def pooler(postgresql_server: PostgreSQLServer) -> Iterator[PgBouncer]:
 def test_a_callee_commits_if_its_backend_chooses_another_name_for_the_database(
     pooler: PgBouncer, cluster: coordlib.Cluster, register: Register
 ) -> None:
-    register(ENGINE="vault", HOST=str(pooler.directory))
+    register(ENGINE="vault", HOST=str(pooler.directory), finish_via={"dbname": "finish"})
     with cluster.transaction():
         services.call(cluster, lambda _: sql(connection, "INSERT INTO django_row VALUES ('a')"))
     assert sql(connection, "SELECT name FROM django_row") == [("a",)]

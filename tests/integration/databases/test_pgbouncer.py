@@ -24,10 +24,12 @@ from coordlib.txn.branches import Finish, PreparedBranch
 from tests.support.database_servers import running
 from tests.support.databases import Postgres, branch_arguments, sql
 from tests.support.pgbouncer import PgBouncer
+from tests.support.postgresql_adapters import ADAPTERS, transactions_through
 from tests.support.programs import until
 from tests.support.replication import ReplicatedPostgreSQL
 
 SECOND_POOL = {"dbname": "finish"}
+SAME_POOL = {"dbname": "postgres"}
 WRITE = "INSERT INTO item VALUES ('a')"
 
 OpenResource = Callable[..., PostgreSQL]
@@ -149,10 +151,11 @@ def test_django_commits_while_the_pool_is_full(
 
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 def test_the_option_does_not_apply_to_a_test_database_of_django(
-    postgres: Postgres, cluster: coordlib.Cluster, register: Callable[..., Django]
+    postgres: Postgres, pooler: PgBouncer, cluster: coordlib.Cluster, register: Callable[..., Django]
 ) -> None:
-    register(TEST={"NAME": "postgres"}, finish_via={"dbname": "template1"})
+    register(HOST=str(pooler.directory), TEST={"NAME": "postgres"}, finish_via={"dbname": "template1"})
     with cluster.transaction(timeout=20):
+        cluster.map("m")["k"] = 1
         sql(connections["default"], WRITE)
     assert postgres.rows() == ["a"]
 
@@ -161,7 +164,7 @@ def test_the_option_does_not_apply_to_a_test_database_of_django(
 def test_a_process_that_starts_while_the_pool_is_full_recovers_the_branch(
     postgres: Postgres, pooler: PgBouncer, open_pooled: OpenResource
 ) -> None:
-    branch = postgres.written(resource=open_pooled())
+    branch = postgres.written(resource=open_pooled(finish_via=SECOND_POOL))
     rival = queue_rival(pooler)
     branch.prepare()
     branch.connection.close()
@@ -183,6 +186,33 @@ def test_an_earlier_commit_is_proved_while_the_pool_is_full(postgres: Postgres, 
     assert holder.connection is branch.connection  # finishing on the second pool has not cost the connection
     assert resource.finish(PreparedBranch(branch.gtid, branch.bqual, ""), True) is Finish.ALREADY
     holder.rollback()
+
+
+# -- without a second pool
+
+
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@pytest.mark.parametrize("adapter", ADAPTERS)
+def test_only_a_transaction_that_must_prepare_is_refused_without_the_option(
+    postgres: Postgres, pooler: PgBouncer, cluster: coordlib.Cluster, register: Callable[..., Django], adapter: str
+) -> None:
+    transact = transactions_through(adapter, pooler.directory, postgres, cluster, register)
+    with pytest.raises(coordlib.ConfigError, match="has no finish_via") as caught:
+        transact(WRITE, is_two_phase=True)
+    assert isinstance(caught.value, coordlib.TransactionRefused)
+    assert postgres.rows() == []
+    transact("SELECT * FROM item", is_two_phase=True)
+    transact(WRITE, is_two_phase=False)
+    assert postgres.rows() == ["a"]
+
+
+def test_a_pool_in_session_mode_can_name_itself(postgres: Postgres, cluster: coordlib.Cluster) -> None:
+    pooler = postgres.stack.enter_context(running(partial(PgBouncer, postgres.server, mode="session", size=8)))
+    orders = postgres.register(cluster, postgres.make(host=str(pooler.directory), finish_via=SAME_POOL))
+    with cluster.transaction(timeout=20) as tx:
+        cluster.map("m")["k"] = 1
+        tx.enlist(orders).execute(WRITE)
+    assert postgres.rows() == ["a"]
 
 
 # -- a second route that leads to the wrong place
@@ -264,12 +294,15 @@ def test_recovery_notices_that_the_pooler_has_moved_its_connection_to_a_standby(
 def test_a_branch_is_not_finished_on_a_standby_to_which_the_pooler_has_moved(
     pooler: PgBouncer, postgres: Postgres, open_pooled: OpenResource, others: ReplicatedPostgreSQL
 ) -> None:
-    branch = postgres.written("a", open_pooled())
+    branch = postgres.written()
     branch.prepare()
+    resource = open_pooled()
+    (found,) = resource.prepared()
     pooler.redirect("postgres", others.standby)
     with pytest.raises(coordlib.ConfigError, match="is a standby"):
-        branch.commit()
+        resource.finish(found, True)
     pooler.redirect("postgres", postgres.server)
+    assert resource.finish(found, True) is Finish.DONE
     branch.commit()
     assert postgres.rows() == ["a"]
 
@@ -296,21 +329,6 @@ def test_the_option_is_refused_for_mysql() -> None:
 
 
 # -- what else changes behind a pooler
-
-
-def test_only_a_pooler_without_the_option_causes_a_warning_and_only_once(
-    postgres: Postgres, open_pooled: OpenResource, caplog: pytest.LogCaptureFixture
-) -> None:
-    def use_two_connections(resource: PostgreSQL) -> None:
-        for _ in range(2):
-            postgres.begin(resource).rollback()
-            resource.close()
-
-    use_two_connections(postgres.open())
-    use_two_connections(open_pooled(finish_via=SECOND_POOL))
-    assert events_in(caplog) == []
-    use_two_connections(open_pooled())
-    assert events_in(caplog) == ["transaction.pooler"]
 
 
 def test_recovery_does_not_switch_to_the_role_of_a_branch(postgres: Postgres, open_pooled: OpenResource) -> None:
