@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
+from django.core.handlers.base import BaseHandler
+from django.db import connection
 
 import coordlib
 from coordlib.databases import Django
@@ -86,6 +88,21 @@ def test_a_branch_that_leaves_a_foreign_table_unchanged_only_reads(postgres: Pos
     branch = postgres.begin()
     sql(branch.connection, statement)
     assert branch.prepare() is Vote.READ_ONLY
+    assert postgres.rows() == []
+
+
+@only_postgresql
+def test_a_foreign_write_under_atomic_requests_is_not_committed_early(
+    postgres: Postgres, cluster: coordlib.Cluster, register: Callable[..., Django]
+) -> None:
+    def view() -> None:
+        sql(connection, "SELECT far.add() FROM pg_database LIMIT 1")
+        with cluster.transaction(timeout=20):
+            sql(connection, "SELECT 1")
+
+    register(ATOMIC_REQUESTS=True)
+    with pytest.raises(coordlib.UsageError, match="has already written"):
+        BaseHandler().make_view_atomic(view)()
     assert postgres.rows() == []
 
 
