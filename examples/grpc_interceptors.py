@@ -72,8 +72,12 @@ class ServerInterceptor(grpc.ServerInterceptor):  # type: ignore[misc]
 
     def __init__(self, cluster: coordlib.Cluster) -> None:
         self._cluster = cluster
+        self._has_served = False
 
     def intercept_service(self, find_handler: Callable[..., Any], details: Any) -> Any:
+        if not self._has_served:
+            self._has_served = True
+            self._cluster.is_ready()  # starts recovery in the background; unlike `start`, it never raises or reopens
         handler, header = find_handler(details), dict(details.invocation_metadata).get(HEADER)
         if handler is None or header is None:
             return handler

@@ -76,6 +76,8 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None
             patch.setenv(variable_of(name), "")
         directory = tempfile.mkdtemp(prefix="coordlib-")
         patch.setenv(variable_of("local_dir"), directory)
+        # A new cluster has nothing to recover, and recovery's connections would prevent dropping a test database.
+        patch.setattr("coordlib.api.cluster.runtime.RECOVERY_LAUNCHES_MAX", 0)
         # Exit handlers run in reverse order, so this one runs after those that close the application's cluster objects.
         atexit.register(_remove, directory, fork.process())
         if not is_member_supported():  # on Windows, a member cannot run with a data directory

@@ -7,6 +7,8 @@ A request *joins* a distributed transaction if its caller names one in the heade
 
 from __future__ import annotations
 
+import signal
+import sys
 from collections.abc import Callable
 from functools import partial, wraps
 from importlib import import_module
@@ -201,11 +203,13 @@ class TransactionMiddleware:
         if "rest_framework" in settings.INSTALLED_APPS:
             import_module("rest_framework.views")  # Django would leave that to the first request
         prepare_callee()
-        # This call starts the cluster object, so that a dead worker's branches are recovered without delay.
-        self._cluster.is_ready()
+        if not _is_gunicorn_master():
+            # This call starts the cluster object, so that a dead worker's branches are recovered without delay.
+            self._cluster.is_ready()
 
     def __call__(self, request: Any) -> Any:
         """Serve a request. Joined or not, it runs in a `LockingBlock`, which applies `COORDLIB_LOCKED_TABLES`."""
+        self._cluster._node.launch_for_recovery()  # this process may have been forked after `__init__`
         # The server may reuse a thread or a context, which can still refer to an earlier request's transaction.
         leave_finished_transactions()
         if self._is_async:
@@ -247,6 +251,11 @@ class TransactionMiddleware:
             response = response_for_exception(request, error)
         response[VOTE_HEADER] = transaction.vote
         return response
+
+
+def _is_gunicorn_master() -> bool:
+    """Return True if gunicorn is preloading the application. A worker installs its signal handlers before it loads."""
+    return "gunicorn.arbiter" in sys.modules and not callable(signal.getsignal(signal.SIGUSR1))
 
 
 def _guard_body(response: Any, body: ResponseBody) -> None:

@@ -11,6 +11,9 @@ The handler's work in one database is its *branch*, and its *hooks* are its `on_
 The middlewares also run every request in a `LockingBlock`. If the request may write, the rows that it reads by key are
 then locked first, in the tables that the application has listed for this (see docs/reference/row-locks.md).
 
+A process's first request of any kind, or the ASGI lifespan, starts the cluster object in the background. That recovers
+the branches that a dead process has left prepared.
+
 The modules of this package are private. `caller` and `callee` have what the adapters of each side share, `headers` has
 the headers' names, `paths` decides which requests may join, and `responses` adds the vote. See docs/guide/callee.md.
 """
@@ -172,6 +175,7 @@ class ASGIMiddleware:
         if scope["type"] == "lifespan" and running_loop() is not None:  # Trio has no asyncio loop
             return await self._run_lifespan(scope, receive, send)
         self._raise_if_creation_failed()
+        self._node.launch_for_recovery()
         leave_finished_transactions()  # in case this context still refers to the transaction of an earlier request
         if scope["type"] != "http":
             return await self.app(scope, receive, send)
@@ -194,6 +198,7 @@ class ASGIMiddleware:
             await receive()  # the event "lifespan.startup", to which the following message is the answer
             await send({"type": "lifespan.startup.failed", "message": str(error)})
             raise
+        self._node.launch_for_recovery()
         await self.app(scope, partial(self._receive_lifespan_event, receive), send)
 
     async def _receive_lifespan_event(self, receive: Receive) -> Message:
@@ -325,6 +330,7 @@ class WSGIMiddleware:
         prepare_callee()
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        self._cluster._node.launch_for_recovery()
         leave_finished_transactions()  # in case this context still refers to the transaction of an earlier request
         with LockingBlock.for_request(environ.get("REQUEST_METHOD", ""), environ.get("PATH_INFO", "")):
             return self._serve(environ, start_response)
