@@ -16,13 +16,19 @@ from typing import Any, Final, Self
 from coordlib.sql.statements import OPAQUE, Dialect, Statement, describe
 from coordlib.system import fork
 
-__all__ = ["STATEMENT_METHODS", "GuardedCursor"]
+__all__ = ["STATEMENT_METHODS", "GuardedCursor", "call_sql"]
 
 STATEMENT_METHODS: Final = ("execute", "executemany", "executescript", "copy", "copy_expert", "stream")
 """The methods of the drivers' cursors whose first argument is SQL."""
 
 _OPAQUE_METHODS: Final = ("callproc", "copy_from", "copy_to")
 """The methods that run a statement whose text is not available."""
+
+
+def call_sql(procname: str, parameters: Any) -> str:
+    """Return a statement that stands for `callproc(procname, parameters)`, and reveals the settings that it changes."""
+    placeholders = ", ".join("%s" for _ in parameters or ())
+    return f"CALL {procname}({placeholders})"
 
 
 class GuardedCursor:
@@ -66,6 +72,9 @@ class GuardedCursor:
             has_parameters = method == "execute" and len(arguments) > 1
             parameters = arguments[1] if has_parameters else None
             statement = describe(sql, self._dialect, parameters)
+        elif arguments and method == "callproc":
+            parameters = arguments[1] if len(arguments) > 1 else None
+            statement = describe(call_sql(arguments[0], parameters), self._dialect, parameters)
         with self._guard(statement):
             result = getattr(cursor, method)(*arguments, **options)
         return self if result is cursor else result  # chained calls must stay guarded

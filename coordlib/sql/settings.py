@@ -21,7 +21,6 @@ __all__ = [
     "safe_assignment",
     "setting_name",
     "split_scope",
-    "value_of",
 ]
 
 # The settings behind the special forms of SET, such as SET TIME ZONE, by their first word.
@@ -32,6 +31,8 @@ _SETTING_ALIASES: Final = {
     "names": "client_encoding",
     "xml": "xmloption",
 }
+
+_BOOLEANS: Final = {"true": True, "t": True, "on": True, "false": False, "f": False, "off": False}
 
 UNKNOWN_SETTING: Final = ""
 """The `Assignment.name` that is used if we cannot tell which setting a statement changes, or for how long."""
@@ -85,23 +86,38 @@ class SetConfigCall(NamedTuple):
     """
     The first and the third argument of a call of PostgreSQL's `set_config(name, value, is_local)`.
 
-    Each is a single token, such as a constant or a placeholder. If one is a longer expression, both fields are "".
+    Each is a single token, such as a constant or a placeholder. A longer expression is "".
     """
 
     name: str
     is_local: str
 
+    def assignment(self, parameters: Any) -> Assignment:
+        """Return the change that the call makes with these parameters. See `safe_assignment`."""
+        return safe_assignment(_value_of(self.name, parameters), _BOOLEANS.get(_value_of(self.is_local, parameters)))
+
+    def possible_assignment(self, parameters: Any) -> Assignment:
+        """Like `assignment`, but keep whichever of the name and the scope is known. An unknown scope is local."""
+        is_local = _BOOLEANS.get(_value_of(self.is_local, parameters), True)
+        return Assignment(safe_assignment(_value_of(self.name, parameters), is_local).name, is_local)
+
 
 def read_set_config(arguments: list[str]) -> SetConfigCall:
     """Return the call of `set_config` that has these tokens between its parentheses."""
     match split_at_commas(arguments):
-        # The first and the third argument are single tokens, each with or without a cast.
-        case [[name] | [name, "::", _], _, [is_local] | [is_local, "::", _]]:
-            return SetConfigCall(name, is_local)
+        case [name, _, is_local]:
+            return SetConfigCall(_single_token(name), _single_token(is_local))
     return SetConfigCall("", "")
 
 
-def value_of(token: str, parameters: Any) -> str:
+def _single_token(expression: list[str]) -> str:
+    match expression:
+        case [token] | [token, "::", _]:  # with or without a cast
+            return token
+    return ""
+
+
+def _value_of(token: str, parameters: Any) -> str:
     """Return the value of a constant or a placeholder in lower case, or "" for anything else."""
     if token.startswith("'") or token in ("true", "false"):
         return unquote(token).lower()

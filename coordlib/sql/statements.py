@@ -24,14 +24,15 @@ from typing import Any, Final, NamedTuple
 
 from coordlib.sql.expressions import find_calls, selects_from_table, split_at_commas
 from coordlib.sql.lexer import Dialect, Lexer, text_of, unquote
+from coordlib.sql.routines import NO_CODE, Code, may_be_stored, read_code, text_in_string
 from coordlib.sql.settings import (
+    UNKNOWN_SETTING,
     Assignment,
     SetConfigCall,
     read_set_config,
     safe_assignment,
     setting_name,
     split_scope,
-    value_of,
 )
 from coordlib.sql.splitting import executed_part, may_lock_or_set_config, rest_of_statement, split_statements
 from coordlib.sql.vocabulary import MARIADB_FUNCTIONS, POSTGRESQL_FUNCTIONS, QUERY_STARTS, ROW_CHANGES
@@ -95,6 +96,8 @@ class Statement(NamedTuple):
             `SELECT f()` or `CALL p()`.
         is_only_set: True if it consists of nothing but PostgreSQL's SET and RESET, which read no rows.
         savepoint: The result of `read_savepoint`.
+        code: What may change further settings in PostgreSQL: the functions that it calls, other than in a write, its DO
+            blocks, and its calls of `set_config` with computed arguments.
     """
 
     impact: Impact
@@ -102,6 +105,7 @@ class Statement(NamedTuple):
     is_table_query: bool = False
     is_only_set: bool = False
     savepoint: tuple[str, str] | None = None
+    code: Code = NO_CODE
 
 
 PLAIN_READ: Final = Statement(Impact.READS)
@@ -209,7 +213,6 @@ _IMPACT_BY_FUNCTION: Final = {
         "release_all_locks": Impact.RELEASES_ADVISORY,
     },
 }
-_BOOLEANS: Final = {"true": True, "t": True, "on": True, "false": False, "f": False, "off": False}
 
 
 def _scan(sql: str, dialect: Dialect) -> tuple[Statement, tuple[SetConfigCall, ...]]:
@@ -243,6 +246,8 @@ class _ScriptReader:
         self._dialect = dialect
         self._impact = Impact.READS
         self._settings: list[Assignment] = []
+        self._calls: set[str] = set()
+        self._code = NO_CODE  # of the DO blocks
         self._has_bare_call = False  # see `Statement.is_table_query`
         self._is_only_set = dialect is Dialect.POSTGRESQL
 
@@ -251,7 +256,8 @@ class _ScriptReader:
         """The description of the statements so far."""
         is_table_query = Impact.MAY_WRITE in self._impact and not self._has_bare_call
         is_only_set = self._is_only_set and bool(self._settings)
-        statement = _with_settings(Statement(self._impact, (), is_table_query, is_only_set), self._settings)
+        code = self._code.union(Code(calls=frozenset(self._calls)))
+        statement = _with_settings(Statement(self._impact, (), is_table_query, is_only_set, code=code), self._settings)
         # Return the constants themselves, because callers compare with them by identity.
         if statement == PLAIN_READ:
             return PLAIN_READ
@@ -278,7 +284,7 @@ class _ScriptReader:
             # INSERT, UPDATE and so on, or CREATE TABLE with up to two words in between, such as GLOBAL TEMPORARY.
             case [first, *_] if first in ROW_CHANGES or (first == "create" and "table" in tokens[:4]):
                 # The statement certainly writes, so its calls only matter if they take or release advisory locks.
-                advisory_locks = self._read_calls(tokens) & Impact.ANY_ADVISORY
+                advisory_locks = self._read_calls(tokens, is_in_write=True) & Impact.ANY_ADVISORY
                 return Impact.WRITES | advisory_locks
             case ["copy", "(", first, *_]:  # COPY (query) TO STDOUT
                 query = list(takewhile(lambda token: token != "stdout", tokens[1:]))
@@ -313,6 +319,7 @@ class _ScriptReader:
         code: list[str] = []
         for argument in arguments:
             code.extend(Lexer(unquote(argument), self._dialect))
+            self._code = self._code.union(read_code(text_in_string(argument)))
         # The block may not reach a given statement, so only the server knows its writes and settings. A separate
         # reader keeps its calls of `set_config` from being recorded.
         advisory_locks = _ScriptReader(self._dialect)._read_calls(code) & Impact.ANY_ADVISORY
@@ -361,7 +368,7 @@ class _ScriptReader:
                 impact |= Impact.WRITES
         return impact
 
-    def _read_calls(self, tokens: list[str]) -> Impact:
+    def _read_calls(self, tokens: list[str], *, is_in_write: bool = False) -> Impact:
         """Read only the function calls among `tokens`."""
         impact = Impact.NONE
         if self._dialect is Dialect.OTHER:
@@ -372,6 +379,8 @@ class _ScriptReader:
             elif name == "set_config":
                 self.set_configs.append(read_set_config(arguments))
                 continue
+            elif name not in _IMPACT_BY_FUNCTION[self._dialect] and may_be_stored(name) and not is_in_write:
+                self._calls.add(name)
             impact |= _IMPACT_BY_FUNCTION[self._dialect].get(name, Impact.MAY_WRITE)
         return impact
 
@@ -388,7 +397,9 @@ def _with_set_configs(statement: Statement, calls: Sequence[SetConfigCall], para
     """Return `statement` with the settings that its calls of `set_config` change, given its parameters."""
     settings = []
     for call in calls:
-        name = value_of(call.name, parameters)
-        is_local = _BOOLEANS.get(value_of(call.is_local, parameters))  # None if we cannot tell
-        settings.append(safe_assignment(name, is_local))
+        setting = call.assignment(parameters)
+        settings.append(setting)
+        possible = call.possible_assignment(parameters)
+        if setting.name == UNKNOWN_SETTING and possible.is_local:
+            statement = statement._replace(code=statement.code.union(Code(settings=frozenset([possible]))))
     return _with_settings(statement, settings)

@@ -101,7 +101,7 @@ class HookRegistrar:
                     raise scope.refuse("configuration", why)
         declared = [state.capture() for state in states]
         variables = capture_variables()
-        settings = [framework.capture_settings() for framework in frameworks]
+        settings = [framework.capture_settings(is_self_contained=is_self_contained) for framework in frameworks]
         return Origin(variables, *declared, *settings)
 
     def _runs_hooks_on_this_thread(self) -> bool:

@@ -60,7 +60,12 @@ def mark_atomic_requests(view: View, atomic_aliases: list[str]) -> View:
     @wraps(view)
     def watched(*arguments: Any, **options: Any) -> Any:
         # Django has yet to open the request's block, so leave out any connection that is already inside another block.
-        connections = [each for each in map(Connection.of_thread, atomic_aliases) if each.atomic_depth == 0]
+        # The block that a branch pretends to be does not count.
+        connections = [
+            each
+            for each in map(Connection.of_thread, atomic_aliases)
+            if each.atomic_depth <= (0 if each.owner is None else 1)
+        ]
         for connection in connections:
             connection.is_in_atomic_request = True
             connection.request_has_changes = False

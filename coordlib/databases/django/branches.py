@@ -15,7 +15,7 @@ from typing import Final
 
 from coordlib.databases.django.internals import Connection
 from coordlib.databases.django.provisional import ProvisionalCommits
-from coordlib.databases.django.registered import AliasResource, watching_driver
+from coordlib.databases.django.registered import AliasResource, attached, watching_driver
 from coordlib.databases.django.tenants import SettingsRecorder
 from coordlib.databases.orm import Ending, OrmBranch, connect_within
 from coordlib.databases.postgresql.local_settings import UNSAFE_TRIGGERS
@@ -32,7 +32,7 @@ from coordlib.txn.refusals import as_refusal
 from asgiref.sync import sync_to_async
 from django import conf, db
 
-__all__ = ["DECORATOR_ADVICE", "DjangoBranch", "SavepointBranch", "allows_durable_block"]
+__all__ = ["DECORATOR_ADVICE", "DjangoBranch", "SavepointBranch", "allows_durable_block", "check_deferred_mail"]
 
 DECORATOR_ADVICE: Final = (
     "With Django REST framework, put @cluster.transactional below @api_view or on the view's method, so that an "
@@ -50,6 +50,7 @@ class DjangoBranch(OrmBranch[AliasResource]):
 
     Attributes:
         connection: The object that `connections[alias]` returns inside the transaction.
+        commits: The commits that a callee believes it has made.
         settings: Records PostgreSQL settings such as the search path, so that each `on_commit` hook can run with those
             that applied when it was registered.
     """
@@ -68,11 +69,16 @@ class DjangoBranch(OrmBranch[AliasResource]):
         self._thread = threading.current_thread()
         self._was_autocommit = connection.is_autocommit
         self._impact = Impact.NONE
-        self._commits = ProvisionalCommits(connection)
+        self._latest_statement = PLAIN_READ
+        # A hosted service's method only ever runs in a transaction, so it expects a local setting to last.
+        is_autocommit = self._was_autocommit and not transaction.is_service
+        self.commits = ProvisionalCommits(connection, lambda: self._transaction, is_autocommit=is_autocommit)
         self._hook_effects: dict[Origin | None, Effect] = {}
-        self.settings = SettingsRecorder(connection, self._commits, is_callee=transaction.is_callee)
+        self.settings = SettingsRecorder(connection, self.commits, is_callee=transaction.is_callee)
         connection.enter_branch_block(self._ensure_begun_in_database, self._capture_origin)
         connection.owner = self
+        if transaction.is_callee and connection.wrapper.vendor == "postgresql":
+            connection.before_final_sql = self._before_final_sql
         try:
             # The database transaction normally begins when Django first needs the connection. But if that is already
             # open, the application could use the driver's connection without Django noticing, so begin now.
@@ -106,7 +112,16 @@ class DjangoBranch(OrmBranch[AliasResource]):
         if statement is not PLAIN_READ:
             self._note_impact(statement)
         if self._transaction_at_begin.is_callee:
-            self._commits.before(statement, self._transaction)
+            self._latest_statement = statement
+            self.commits.before(statement)
+
+    def _before_final_sql(self, sql: object) -> None:
+        """Record a statement again if an `execute_wrapper` has altered what it does to the settings."""
+        final = self._connection.describe(sql)
+        latest = self._latest_statement
+        has_other_settings = (final.settings, final.code) != (latest.settings, latest.code)
+        if has_other_settings or Impact.SETS_CONSTRAINTS in final.impact & ~latest.impact:
+            self.before_statement(final._replace(impact=final.impact & ~Impact.ANY_ADVISORY))
 
     def _note_impact(self, statement: Statement) -> None:
         if statement.impact & Impact.ENDS_TRANSACTION:
@@ -123,7 +138,7 @@ class DjangoBranch(OrmBranch[AliasResource]):
             self._transaction.before_lock_statement(statement, self.connection)
 
     def has_committed_writes(self, database: DatabaseName) -> bool:
-        changes = self._commits.changes
+        changes = self.commits.changes
         if self._branch is None or self._branch.database != database or not changes:
             return False
         # Only the server knows whether a stored function has written, and only the connection's thread may ask it.
@@ -218,7 +233,7 @@ class DjangoBranch(OrmBranch[AliasResource]):
             if cause is not None:
                 why = text_of_error(cause)
             raise BranchFailed(f"the branch in {self.resource.name!r} was rolled back: {why}") from cause
-        if self._commits.has_unsafe_triggers(self._impact):
+        if self.commits.has_unsafe_triggers():
             raise BranchFailed(f"the branch in {self.resource.name!r} was rolled back: {UNSAFE_TRIGGERS}")
         # A callee's branch is finished on one of the resource's own connections.
         if self.is_callee and self._impact & (Impact.CHANGES | Impact.LOCKS_ROWS):
@@ -299,6 +314,15 @@ class SavepointBranch(FrameworkBranch):
         if end is not None:
             self._connection.owner = None
             end(commit)
+
+
+def check_deferred_mail() -> None:
+    """Refuse to defer mail through a backend that could depend on a local setting of the caller's block."""
+    for resource in attached:
+        transaction = resource.find_transaction()
+        branch = None if transaction is None else transaction.find_branch(resource)
+        if isinstance(branch, DjangoBranch):
+            branch.commits.check_mail()
 
 
 def allows_durable_block(connection: Connection) -> bool:

@@ -23,8 +23,10 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple, TypeVar
 
 from coordlib.databases.base import missing_driver
-from coordlib.databases.cursors import STATEMENT_METHODS
+from coordlib.databases.cursors import STATEMENT_METHODS, call_sql
 from coordlib.databases.django import catalogue
+from coordlib.sql.settings import Assignment
+from coordlib.sql.statements import Dialect, Impact, Statement, describe, read_savepoint
 from coordlib.txn.orms import Origin
 
 try:
@@ -78,6 +80,8 @@ class Connection:
         owner: The branch that is using the connection, if any.
         guard: Returns a context manager for each of the application's statements. It is given the statement's SQL, or
             None if that is not available.
+        before_final_sql: If this is set, it is also given each statement's SQL as the application's `execute_wrappers`
+            have left it, provided that there are any.
         is_internal: Whether the connection is in an `internal_use` block, in which statements bypass the guard.
         is_in_atomic_request: Whether the outermost `atomic()` block was opened by `ATOMIC_REQUESTS`.
         request_has_changes: Whether the block of `ATOMIC_REQUESTS` may have done anything other than read.
@@ -90,6 +94,7 @@ class Connection:
         self.wrapper = wrapper
         self.owner: object = None
         self.guard: Guard | None = None
+        self.before_final_sql: Callable[[object], None] | None = None
         self.is_internal = False
         self.is_in_atomic_request = False
         self.request_has_changes = False
@@ -132,6 +137,22 @@ class Connection:
 
     # -- guarding statements
 
+    def describe(self, sql: object) -> Statement:
+        """Describe the statement that is being executed, given its SQL."""
+        dialect = Dialect.named(self.wrapper.vendor)
+        statement = describe(sql, dialect, self.parameters)
+        rows = self.parameters
+        if not (statement.settings and self.is_executing_many and isinstance(rows, list | tuple) and rows):
+            return statement
+        # Each row of parameters may give `set_config` another name.
+        impact = Impact.NONE
+        settings: list[Assignment] = []
+        for row in rows:
+            statement = describe(sql, dialect, row)
+            impact |= statement.impact
+            settings += statement.settings
+        return statement._replace(impact=impact, settings=tuple(dict.fromkeys(settings)))
+
     def _install_guard(self) -> Connection:
         """Route the statements of Django's connection through the guard, and return `self`."""
         wrapper = self.wrapper
@@ -147,9 +168,34 @@ class Connection:
         self.is_executing_many = bool(arguments and arguments[0])  # Django passes `many` and a context
         try:
             with self._guarding(sql):
+                if self.before_final_sql is not None and arguments and not self.is_internal:
+                    execute = self._watching_wrappers(execute, sql, *arguments)
                 return execute(sql, parameters, *arguments)
         finally:
             self.parameters = None
+
+    def _watching_wrappers(self, execute: Callable[..., T], sql: object, many: Any, context: Any) -> Callable[..., T]:
+        """Rebuild `execute`, which is the chain of the wrappers after ours, with `before_final_sql` at its end."""
+        wrappers = self.wrapper.execute_wrappers
+        if wrappers[-1] == self._execute_guarded:
+            return execute
+        cursor = context["cursor"]
+        send: Callable[..., T] = cursor._executemany if many else cursor._execute
+        # In a plain request, the outermost block has no savepoint. A wrapper's SET LOCAL in front of that statement
+        # could only be ended inside the savepoint, and a rollback would bring it back.
+        if self.atomic_depth == 1 and isinstance(sql, str) and read_savepoint(sql, Dialect.POSTGRESQL):
+            return send
+        execute = partial(self._send_final, send)
+        for wrapper in reversed(wrappers[wrappers.index(self._execute_guarded) + 1 :]):
+            execute = partial(wrapper, execute)
+        return execute
+
+    def _send_final(self, send: Callable[..., T], sql: object, parameters: object, *arguments: object) -> T:
+        self.parameters = parameters
+        self.is_executing_many = bool(arguments and arguments[0])
+        if self.before_final_sql is not None:
+            self.before_final_sql(sql)
+        return send(sql, parameters, *arguments)
 
     def _guarding(self, sql: object) -> AbstractContextManager[None]:
         if self.guard is None or self.is_internal:
@@ -170,9 +216,8 @@ class Connection:
 
     def _call_procedure(self, cursor: Any, procname: str, *arguments: Any, **options: Any) -> Any:
         parameters = arguments[0] if arguments else options.get("params")
-        placeholders = ", ".join("%s" for _ in parameters or ())  # so that a call of `set_config` reveals its setting
         return self._execute_guarded(
-            lambda *_: cursor.callproc(procname, *arguments, **options), f"CALL {procname}({placeholders})", parameters
+            lambda *_: cursor.callproc(procname, *arguments, **options), call_sql(procname, parameters), parameters
         )
 
     def _call_guarded(self, cursor: object, name: str, /, *arguments: object, **options: object) -> Any:
@@ -191,12 +236,12 @@ class Connection:
         """The number of open `atomic()` blocks, not counting those of `TestCase`."""
         return sum(not block._from_testcase for block in self.wrapper.atomic_blocks)
 
-    def watch_outermost_block(self) -> Callable[[], bool]:
-        """Return a function that tells whether the outermost `atomic()` block inside the branch's own is still open."""
+    def watch_block(self, depth: int) -> Callable[[], bool]:
+        """Return a function that tells whether an `atomic()` block is still open. The branch's own has depth 1."""
         # A decorator enters the same object at each call, so give this entry an identity of its own.
         blocks = self.wrapper.atomic_blocks
-        watched = copy(blocks[1])
-        blocks[1] = watched
+        watched = copy(blocks[depth - 1])
+        blocks[depth - 1] = watched
         return lambda: watched in blocks
 
     @property
@@ -287,6 +332,7 @@ class Connection:
         catalogue.DJANGO_ENSURE_CONNECTION.remove(wrapper)
         catalogue.DJANGO_TEMPORARY_CONNECTION.remove(wrapper)
         catalogue.DJANGO_ON_COMMIT.remove(wrapper)
+        self.before_final_sql = None
         self._origins.clear()
         wrapper.dec_thread_sharing()
 

@@ -32,8 +32,7 @@ from coordlib.databases.reporting import reporting
 from coordlib.databases.view_batches import running_batch
 from coordlib.frameworks import independent_aliases
 from coordlib.patches.thread_pools import current_job
-from coordlib.sql.settings import Assignment
-from coordlib.sql.statements import Dialect, Impact, Statement, describe
+from coordlib.sql.statements import Dialect, describe
 from coordlib.txn.participants import label_of
 
 # isort: split
@@ -167,12 +166,12 @@ def _guard(find_any_transaction: FindTransaction, connection: Connection, sql: o
         raise refusal(find_any_transaction(), why, "wrong-context")
     if connection.owner is None:
         # Under `ATOMIC_REQUESTS`, a branch may take over the connection later, provided the request has only read.
-        if connection.is_in_atomic_request and not is_harmless(connection, _describe(connection, sql)):
+        if connection.is_in_atomic_request and not is_harmless(connection, connection.describe(sql)):
             connection.request_has_changes = True
         return _guard_outside(find_any_transaction, connection, sql)
     branch = connection.owner
     assert isinstance(branch, DjangoBranch | SavepointBranch)
-    statement = _describe(connection, sql)
+    statement = connection.describe(sql)
     branch.before_statement(statement)
     transaction = branch.resource.find_transaction()
     assert transaction is not None  # otherwise `_connection_for` would have raised
@@ -224,19 +223,3 @@ def _guard_outside(
     outsider = OutsideConnection(connection.driver_connection, dialect, alias, problem, remedy)
     with connection.wrapper.wrap_database_errors:  # the check may run a query
         return outsider.running(statement, transaction)
-
-
-def _describe(connection: Connection, sql: object) -> Statement:
-    dialect = Dialect.named(connection.wrapper.vendor)
-    statement = describe(sql, dialect, connection.parameters)
-    rows = connection.parameters
-    if not (statement.settings and connection.is_executing_many and isinstance(rows, list | tuple) and rows):
-        return statement
-    # Each row of parameters may give `set_config` another name.
-    impact = Impact.NONE
-    settings: list[Assignment] = []
-    for row in rows:
-        statement = describe(sql, dialect, row)
-        impact |= statement.impact
-        settings += statement.settings
-    return statement._replace(impact=impact, settings=tuple(dict.fromkeys(settings)))

@@ -178,7 +178,7 @@ class Django(AliasResource):
             return f"the request was marked for rollback in {self.alias!r}. {DECORATOR_ADVICE}"
         return ""
 
-    def capture_settings(self) -> HookContext:
+    def capture_settings(self, *, is_self_contained: bool) -> HookContext:
         """Record the caller's connection settings and tenant (whose data it uses), so that a hook runs with them."""
         connection = callers_connection(self.alias)
         transaction = self.find_transaction()
@@ -190,7 +190,9 @@ class Django(AliasResource):
         if connection is None:
             return nullcontext
         branch = connection.owner
-        settings = branch.settings.snapshot() if isinstance(branch, DjangoBranch) else {}
+        settings = (
+            branch.settings.snapshot(is_essential=not is_self_contained) if isinstance(branch, DjangoBranch) else {}
+        )
         return capture_tenant(connection, settings)
 
     def outside_request(self) -> AbstractContextManager[None]:

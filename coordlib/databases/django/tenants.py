@@ -60,16 +60,23 @@ class SettingsRecorder:
         # The settings to read. The server cannot list custom variables, so `before` adds them as they are set.
         self._names = {"search_path", "role", "timezone"}
         self._unfilled_snapshot: Settings | None = None  # the dictionary that `snapshot` last returned
+        self._is_essential = False  # whether one of its hooks must not run with other settings
 
     @property
     def is_pending(self) -> bool:
         """Whether a snapshot still has to be filled in."""
         return self._unfilled_snapshot is not None and self._hooks_need_settings
 
-    def snapshot(self) -> Settings:
-        """Return a dictionary that will contain the present settings, if they are needed, once `finish` has run."""
+    def snapshot(self, *, is_essential: bool) -> Settings:
+        """
+        Return a dictionary that will contain the present settings, if they are needed, once `finish` has run.
+
+        If `is_essential`, the transaction is refused if a hidden local setting keeps them from being known.
+        """
         if self._unfilled_snapshot is None:
             self._unfilled_snapshot = {}
+            self._is_essential = False
+        self._is_essential |= is_essential
         return self._unfilled_snapshot
 
     def before(self, statement: Statement) -> None:
@@ -108,6 +115,9 @@ class SettingsRecorder:
             return  # the query needs a transaction that is open and has not failed
         self._unfilled_snapshot = None
         with connection.internal_use():
+            self._names.update(filter(_CUSTOM_NAME.fullmatch, self._commits.hidden_session_names()))
+            if self._is_essential:
+                self._commits.check_hook(self._names)
             # A hook runs after its block has committed, and therefore without that block's local settings.
             settings = _read_settings(driver, self._names) | self._commits.values_after_block(self._names)
         snapshot.update({name: value for name, value in settings.items() if value is not None})

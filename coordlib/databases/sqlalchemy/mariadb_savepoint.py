@@ -80,6 +80,9 @@ class MariaDBSavepoint:
     def has_new_writes(self) -> bool:
         return True  # MariaDB cannot tell cheaply what has been written since a savepoint
 
+    def has_hidden_settings(self) -> bool:
+        return False
+
     def has_repeatable_reads(self) -> bool:
         return self._branch.is_serializable
 

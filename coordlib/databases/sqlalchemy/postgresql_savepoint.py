@@ -12,7 +12,8 @@ the search path and the role, which together are the connection's *identity*.
 
 Invariant: a statement runs with the identity that it would have had after real commits, or it is refused. Settings that
 appear in the text of a statement can be restored. But if a stored function changes the identity, the server does not
-reveal whether the change is local, so no statement may follow the next commit.
+reveal whether the change is local, so no statement may follow the next commit. The same goes for a function whose
+source shows that it may give one of the application's variables a local value.
 """
 
 from __future__ import annotations
@@ -27,12 +28,14 @@ from coordlib.databases.postgresql.local_settings import (
     IDENTITY_SETTINGS,
     UNSAFE_TRIGGERS,
     SettingChanges,
+    StoredFunctions,
     current_values_sql,
     has_deferred_triggers_sql,
 )
 from coordlib.databases.postgresql.protocol import PostgreSQLBase
 from coordlib.databases.sqlalchemy.savepoints import ROLL_BACK_TO_SAVEPOINT, SET_SAVEPOINT
 from coordlib.errors import TransactionRefused, UsageError
+from coordlib.sql.routines import NO_CODE
 from coordlib.sql.statements import Impact, Statement
 
 __all__ = ["PostgreSQLSavepoint"]
@@ -71,9 +74,9 @@ _BARE_LOCK_TABLE: Final = Impact.READS | Impact.LOCKS_TABLE
 
 _UNKNOWN_SETTINGS: Final = (
     "coordlib cannot tell which search path, role or other settings should apply after this session's commit(), "
-    "because they were changed by a stored function, under a computed name, or before the transaction began. Change "
-    "them inside the transaction, with SET, SET LOCAL or set_config(). Read any locked tables inside it too, "
-    "because their locks come with local settings"
+    "because they were changed by a stored function or a DO block, under a computed name, or before the transaction "
+    "began. Change them inside the transaction, with SET, SET LOCAL or set_config(). Read any locked tables inside it "
+    "too, because their locks come with local settings"
 )
 
 
@@ -101,13 +104,15 @@ class PostgreSQLSavepoint:
         # What a commit needs in order to restore the settings.
         self._prefetched_rows: Rows = []  # the settings as `begin` has read them, until `_record_settings` takes them
         self._expected_identity: str | None = None  # None if it has to be read again
-        self._changed_settings: SettingChanges | None = None  # None until a statement changes a setting
+        self._changed_settings: SettingChanges | None = None  # None until a statement may change a setting
+        self._functions = StoredFunctions(lambda expressions: self._run(f"SELECT {', '.join(expressions)}"))
 
         # Settings that cannot be restored are harmless until a commit should have restored them. From then on,
         # `_has_unknown_settings` is set, and statements are refused. The causes are a stored function that has changed
         # the identity, `_changed_settings.is_uncertain`, and `_has_adopted_settings`.
         self._has_unknown_settings = False
         self._has_adopted_settings = False  # see `adopt`; these cannot be restored by a rollback either
+        self._has_committed_hidden_settings = False  # these refuse statements too, but end with the branch
 
         # Deferred triggers.
         self._may_have_switched_tenant = False  # whether committed changes may have been made under another tenant
@@ -164,10 +169,13 @@ class PostgreSQLSavepoint:
 
     def before(self, statement: Statement) -> None:
         """Prepare for one of the application's statements, or refuse it if it could run with the wrong settings."""
-        if self._has_unknown_settings:
+        if self._has_unknown_settings or self._has_committed_hidden_settings:
             raise TransactionRefused(_UNKNOWN_SETTINGS, reason="unsupported")
         if self._owes_rollback:
             self.rollback(is_urgent=True)
+        if statement.code != NO_CODE:
+            self._changed_settings = self._changed_settings or SettingChanges()
+            self._changed_settings.note_code(statement)
         # Three kinds of statement must not be preceded by a query for the settings. The first is a rollback to one of
         # the application's savepoints: the database transaction may have failed, and then accepts nothing else.
         if statement.impact & Impact.UNDOES:
@@ -209,6 +217,13 @@ class PostgreSQLSavepoint:
         """Return False if it is certain that nothing has been written since the savepoint."""
         return self._run(_HAS_NEW_WRITES) == ["true"]
 
+    def has_hidden_settings(self) -> bool:
+        """Return True if stored code may have selected a tenant locally since the latest commit."""
+        if self._changed_settings is None:
+            return False
+        self._changed_settings.find_hidden(self._functions)
+        return bool(self._changed_settings.hidden_local_names)
+
     def has_repeatable_reads(self) -> bool:
         if self._isolation is None:
             (self._isolation,) = self._run("SELECT current_setting('transaction_isolation')")
@@ -227,12 +242,16 @@ class PostgreSQLSavepoint:
         if not self._has_savepoint:
             return
         changes = self._changed_settings
-        committed_impact = self._committed_impact | impact
+        has_hidden_settings = self.has_hidden_settings()
+        committed_impact = self._committed_impact | impact | self._functions.impact
         may_have_switched_tenant = self._may_have_switched_tenant
         restorations = ""
         if changes:
             # Deferred triggers for the rows changed so far may run under other settings at the real commit.
             if committed_impact & Impact.CHANGES and changes.may_select_tenant:
+                may_have_switched_tenant = True
+            # Hidden settings are never restored, so they only endanger the triggers of earlier commits.
+            if self._committed_impact & Impact.CHANGES and changes.hidden:
                 may_have_switched_tenant = True
             if not keeps_settings:
                 restorations = ", ".join(changes.restorations())
@@ -249,6 +268,7 @@ class PostgreSQLSavepoint:
         self._may_have_switched_tenant = may_have_switched_tenant
         self._has_unsafe_triggers = has_triggers == "true"
         if changes and not keeps_settings:
+            self._has_committed_hidden_settings |= has_hidden_settings
             self._forget_changes()
 
     def rollback(self, *, is_urgent: bool) -> None:

@@ -87,6 +87,9 @@ class Savepoint(Protocol):
     def has_new_writes(self) -> bool:
         """Return False if it is certain that nothing has been written since the savepoint."""
 
+    def has_hidden_settings(self) -> bool:
+        """Return True if a stored function or a DO block may have selected a tenant until the next commit."""
+
     def has_repeatable_reads(self) -> bool:
         """Return True if the branch is at REPEATABLE READ or SERIALIZABLE. Call this only after its first statement."""
 

@@ -568,7 +568,9 @@ class SharedConnection:
 
     def _end_turn_keeping_work(self, holder: Borrower) -> None:
         """End the holder's turn by moving the savepoint past its work."""
-        keeps_settings = self._is_keeping_settings and holder.is_enlisted and bool(holder.impact & Impact.SETS_LOCAL)
+        keeps_settings = False
+        if self._is_keeping_settings and holder.is_enlisted:
+            keeps_settings = Impact.SETS_LOCAL in holder.impact or self._savepoint.has_hidden_settings()
         self._savepoint.commit(holder.impact, keeps_settings=keeps_settings)
         # CHANGES_UNDER_LOCK ends here, because the kept lock now precedes the savepoint, where no rollback can free it.
         if holder.impact & Impact.CHANGES or self._committed is _Committed.CHANGES_UNDER_LOCK:

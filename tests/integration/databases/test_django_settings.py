@@ -7,7 +7,9 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
+from django.core import mail
 from django.core.handlers.base import BaseHandler
+from django.core.mail.backends import locmem
 from django.db import DatabaseError, connection, transaction
 from django.db.transaction import atomic
 
@@ -26,6 +28,19 @@ pytestmark = [
 
 WRITE = "INSERT INTO django_row VALUES (gen_random_uuid())"
 COMPUTED = "SELECT set_config('app.' || 'tenant', 'platform', true)"
+LOCAL = "SET LOCAL app.tenant = 'platform'"
+ACT_AS = "SELECT code.act_as('platform')"
+FUNCTIONS = """
+    CREATE SCHEMA code;
+    CREATE FUNCTION code.act_as(name text) RETURNS text RETURN set_config('app.tenant', name, true);
+    CREATE FUNCTION code.indirect() RETURNS void LANGUAGE plpgsql AS $$BEGIN PERFORM code.act_as('platform'); END$$;
+    CREATE FUNCTION code.become(name text) RETURNS text RETURN set_config('app.tenant', name, false);
+    CREATE FUNCTION code.defer() RETURNS void LANGUAGE sql AS 'SET CONSTRAINTS ALL DEFERRED';
+    CREATE FUNCTION code.report(n int) RETURNS void LANGUAGE plpgsql AS $$BEGIN
+        SET LOCAL work_mem = '8MB';  -- no need for code.act_as('platform')
+        IF n > 0 THEN PERFORM code.report(n - 1); END IF;
+    END$$
+"""
 
 
 class Request:
@@ -48,10 +63,12 @@ class Request:
 
 
 @pytest.fixture
-def joined(cluster: coordlib.Cluster, register: Callable[..., Django]) -> Request:
+def joined(cluster: coordlib.Cluster, register: Callable[..., Django]) -> Iterator[Request]:
     register(ATOMIC_REQUESTS=True)
     sql(connection, "SET app.tenant = 'customer'")
-    return Request(cluster)
+    sql(connection, FUNCTIONS)
+    yield Request(cluster)
+    sql(connection, "DROP SCHEMA code CASCADE")
 
 
 def set_local(request: Request) -> None:
@@ -135,9 +152,68 @@ def block_inside_a_transaction(request: Request) -> None:
         request.read_settings()
 
 
+def autocommit(request: Request) -> None:
+    request.run(f"{LOCAL}; {WRITE}")
+
+
+def prefix(execute: Callable[..., object], text: str, *arguments: object) -> object:
+    return execute(f"{LOCAL}; {text}", *arguments)
+
+
+def wrapper_in_a_block(request: Request) -> None:
+    with atomic():
+        with connection.execute_wrapper(prefix):
+            request.run(WRITE)
+        request.read_settings()
+
+
+def wrapper_around_a_block_that_rolls_back(request: Request) -> None:
+    with connection.execute_wrapper(prefix):
+        request.run(WRITE)
+        with suppress(DatabaseError), atomic():
+            request.run("SELECT 1 / 0")
+
+
+def wrapper_with_a_statement_of_its_own(request: Request) -> None:
+    def select_first(execute: Callable[..., object], *arguments: Any) -> object:
+        execute("SELECT set_config(%s, 'platform', true)", ["app.tenant"], False, arguments[-1])
+        return execute(*arguments)
+
+    with connection.execute_wrapper(select_first):
+        request.read_settings()
+        atomic(request.read_settings)()
+
+
+def harmless_code(request: Request) -> None:
+    request.run("SELECT code.report(2), now(), txid_current()")
+    atomic(request.run)("DO $$BEGIN UPDATE django_row SET name = name; END$$")
+
+
+def session_settings_that_are_hidden(request: Request) -> None:
+    atomic(request.run)("SELECT code.become('partner')")
+    request.read_settings()
+    request.run("SELECT set_config(lower(%s), 'platform', false)", "App.Tenant")
+
+
+def transaction_in_atomic_requests(request: Request) -> None:
+    def view(request: Request) -> None:
+        request.run("SET app.tenant = 'partner'")
+        block_inside_a_transaction(request)
+        request.read_settings()
+
+    BaseHandler().make_view_atomic(view)(request)
+
+
 @pytest.mark.parametrize(
     "view",
     [
+        autocommit,
+        wrapper_in_a_block,
+        wrapper_around_a_block_that_rolls_back,
+        wrapper_with_a_statement_of_its_own,
+        harmless_code,
+        session_settings_that_are_hidden,
+        transaction_in_atomic_requests,
         set_local,
         set_local_role,
         set_config_with_parameters,
@@ -199,11 +275,23 @@ def test_a_before_commit_hook_sees_the_local_settings_of_its_own_block(joined: R
     assert joined.seen == [("platform", "pg_monitor"), ("customer", "coordlib"), ("partner", "coordlib")]
 
 
-def test_a_setting_with_a_computed_name_is_refused_only_if_a_statement_follows_its_block(joined: Request) -> None:
+@pytest.mark.parametrize(
+    "choose",
+    [
+        COMPUTED,
+        ACT_AS,
+        "SELECT code.indirect() FROM pg_database LIMIT 1",
+        f"DO $$BEGIN {LOCAL}; END$$",
+        f"{LOCAL}; SELECT code.become('partner')",
+    ],
+)
+@pytest.mark.parametrize("has_block", [True, False], ids=["block", "autocommit"])
+def test_a_hidden_setting_is_refused_only_if_a_statement_follows_its_block(
+    joined: Request, choose: str, has_block: bool
+) -> None:
     def view(request: Request) -> None:
-        with atomic():
-            request.run(COMPUTED)
-            request.run(WRITE)
+        run = atomic(request.run) if has_block else request.run
+        run(f"{choose}; {WRITE}")
 
     def view_and_middleware(request: Request) -> None:
         view(request)
@@ -213,6 +301,65 @@ def test_a_setting_with_a_computed_name_is_refused_only_if_a_statement_follows_i
     with pytest.raises(TransactionAborted, match="computed name"):
         joined.serve(view_and_middleware)
     assert (joined.seen, sql(connection, "SELECT count(*) FROM django_row")) == ([], [(1,)])
+
+
+def test_a_local_setting_of_a_transaction_inside_atomic_does_not_end_early(joined: Request) -> None:
+    def view(request: Request) -> None:
+        with atomic():
+            block_inside_a_transaction(request)
+            request.read_settings()
+
+    with pytest.raises(TransactionAborted, match="inside an atomic"):
+        joined.serve(view)
+
+
+def test_a_local_setting_lasts_in_a_hosted_service(joined: Request) -> None:
+    @joined.cluster.participant("wallets")
+    class Wallets:
+        def charge(self) -> None:
+            joined.run(LOCAL)
+            joined.read_settings()
+
+    joined.cluster.host_services()
+    with joined.cluster.transaction():
+        joined.cluster.service("wallets").charge()
+    assert joined.seen == [("platform", "coordlib")]
+
+
+def test_a_hook_gets_a_session_setting_from_a_function_and_is_refused_after_a_local_one(joined: Request) -> None:
+    def view(request: Request, script: str) -> None:
+        request.run("SELECT code.become('partner')")
+        with atomic():
+            request.run(script)
+            transaction.on_commit(request.read_settings)
+
+    with pytest.raises(TransactionAborted, match="stored function"):
+        joined.serve(lambda request: view(request, ACT_AS))
+    joined.serve(lambda request: view(request, WRITE))
+    until(lambda: joined.seen)
+    assert joined.seen == [("partner", "coordlib")]
+
+
+@pytest.mark.parametrize("choose", [LOCAL, ACT_AS])
+def test_mail_is_not_deferred_under_a_local_tenant(joined: Request, choose: str) -> None:
+    class Backend(locmem.EmailBackend):
+        def send_messages(self, messages: Any) -> int:
+            joined.seen += messages
+            return len(messages)
+
+    def view(request: Request, *, is_in_block: bool) -> None:
+        with atomic():
+            request.run(choose if is_in_block else LOCAL)
+            if is_in_block:
+                Backend().send_messages([message])
+        Backend().send_messages([message])
+
+    message = mail.EmailMessage("receipt", to=["a@example.com"])
+    with pytest.raises(TransactionAborted, match="send the mail in"):
+        joined.serve(lambda request: view(request, is_in_block=True))
+    joined.serve(lambda request: view(request, is_in_block=False))
+    until(lambda: joined.seen)
+    assert len(joined.seen) == 1
 
 
 def test_a_block_without_local_settings_costs_no_query(joined: Request, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -269,9 +416,44 @@ def write_before_a_block_that_only_reads(request: Request) -> None:
     set_config_with_parameters(request)
 
 
+def switch_after_a_write(request: Request) -> None:
+    request.run(WRITE)
+    request.run("SET app.tenant = 'partner'")
+
+
+def switch_in_a_function_after_a_write(request: Request) -> None:
+    request.run(WRITE)
+    request.run("SELECT code.become('partner')")
+
+
+def write_before_a_hidden_setting(request: Request) -> None:
+    request.run(WRITE)
+    atomic(request.run)(ACT_AS)
+
+
+def defer_in_a_function(request: Request) -> None:
+    atomic(request.run)(f"{LOCAL}; SELECT code.defer(); INSERT INTO invoice DEFAULT VALUES")
+    request.read_settings()
+
+
+def same_tenant_again(request: Request) -> None:
+    request.run("SET app.tenant = 'partner'")
+    switch_after_a_write(request)
+
+
+def hidden_setting_in_the_only_block(request: Request) -> None:
+    atomic(request.run)(f"{ACT_AS}; {WRITE}")
+
+
 @pytest.mark.usefixtures("deferred_trigger")
 @pytest.mark.parametrize(
-    ("view", "tenant"), [(set_local, "platform"), (write_before_a_block_that_only_reads, "customer")]
+    ("view", "tenant"),
+    [
+        (set_local, "platform"),
+        (write_before_a_block_that_only_reads, "customer"),
+        (same_tenant_again, "partner"),
+        (hidden_setting_in_the_only_block, "platform"),
+    ],
 )
 def test_a_deferred_trigger_runs_under_the_tenant_of_its_row(joined: Request, view: Any, tenant: str) -> None:
     joined.serve(view)
@@ -281,7 +463,16 @@ def test_a_deferred_trigger_runs_under_the_tenant_of_its_row(joined: Request, vi
 @pytest.mark.usefixtures("deferred_trigger")
 @pytest.mark.parametrize(
     "view",
-    [read_after_the_block, defer_and_read_after_the_block, read_after_a_block_with_a_time_zone, write_before_the_block],
+    [
+        read_after_the_block,
+        defer_and_read_after_the_block,
+        read_after_a_block_with_a_time_zone,
+        write_before_the_block,
+        switch_after_a_write,
+        switch_in_a_function_after_a_write,
+        write_before_a_hidden_setting,
+        defer_in_a_function,
+    ],
 )
 def test_a_deferred_trigger_that_would_run_with_other_settings_is_refused(joined: Request, view: Any) -> None:
     with pytest.raises(TransactionAborted, match="deferred constraint triggers"):

@@ -27,11 +27,13 @@ def tenant(app: Application) -> Iterator[None]:
     sql(
         app.db.observer,
         "CREATE SCHEMA tenant; CREATE TABLE tenant.item (LIKE item); CREATE FUNCTION tenant.choose() RETURNS text "
-        "LANGUAGE sql AS $$SELECT set_config('search_path', 'tenant', true)$$",
+        "LANGUAGE sql AS $$SELECT set_config('search_path', 'tenant', true)$$; "
+        "CREATE FUNCTION tenant.choose_variable(boolean) RETURNS text RETURN set_config('app.tenant', 'ada', $1); "
+        "CREATE FUNCTION public.choose_variable(boolean) RETURNS text RETURN set_config('app.tenant', 'ada', false)",
     )
     yield
     app.db.stack.close()
-    sql(app.db.observer, "DROP SCHEMA tenant CASCADE")
+    sql(app.db.observer, "DROP SCHEMA tenant CASCADE; DROP FUNCTION choose_variable")
 
 
 def rows(app: Application) -> tuple[list[str], list[str]]:
@@ -98,12 +100,65 @@ def test_a_local_role_and_variable_end_at_the_provisional_commit(app: Applicatio
         )
 
 
-@pytest.mark.parametrize("choose", ["SELECT tenant.choose()", "SELECT set_config('app.' || 'tenant', 'ada', true)"])
+@pytest.mark.parametrize(
+    "choose",
+    [
+        "SELECT tenant.choose()",
+        "SELECT set_config('app.' || 'tenant', 'ada', true)",
+        "SELECT tenant.choose_variable(true)",
+        "DO $$BEGIN SET LOCAL app.tenant = 'ada'; END$$",
+    ],
+)
 def test_no_statement_may_follow_the_commit_of_an_unknown_setting(app: Application, choose: str) -> None:
     with app.refusing("cannot tell"), app.session() as session:
         session.execute(text(choose))
         save(session, "a")
         save(session, "b")
+
+
+def test_a_function_is_not_refused_because_of_a_namesake_or_a_session_setting(app: Application) -> None:
+    with app.committing(), app.session() as session:
+        session.execute(text("SELECT public.choose_variable(false)"))
+        save(session, "a")
+        assert session.scalar(text("SHOW app.tenant")) == "ada"
+
+
+def test_a_setting_that_a_listener_adds_ends_at_the_provisional_commit(app: Application) -> None:
+    @event.listens_for(app.engine, "before_cursor_execute", retval=True)
+    def choose(_: object, cursor: Any, statement: str, parameters: Any, *__: object) -> tuple[str, Any]:
+        if "'b'" in statement:
+            cursor.execute(LOCAL.text)
+        return f"{LOCAL.text}; {statement}" if "'a'" in statement else statement, parameters
+
+    with app.committing(), app.session() as session:
+        for name in "axby":
+            session.execute(text(f"INSERT INTO item VALUES ('{name}')"))
+            session.commit()
+    assert rows(app) == (["a", "b"], ["x", "y"])
+
+
+def test_callproc_reveals_its_settings(app: Application) -> None:
+    app.url = str(app.engine.url.set(drivername="postgresql+psycopg2"))  # psycopg 3 has no callproc()
+    app.register()
+    with app.refusing("cannot tell"), app.session() as session:
+        session.connection().connection.cursor().callproc("set_config", ["search_path", "tenant", True])
+        session.commit()
+        assert session.scalar(text("SELECT current_schema")) == "public"
+        session.connection().connection.cursor().callproc("tenant.choose_variable", [True])
+        session.commit()
+        session.execute(text("SELECT 1"))
+
+
+def test_a_hidden_setting_of_an_enlisted_session_lasts_across_the_calls_of_a_service(app: Application) -> None:
+    @app.cluster.participant("orders")
+    class Orders:
+        def run(self, query: str) -> object:
+            return app.cluster.current_transaction().enlist(app.resource).scalar(text(query))
+
+    app.cluster.host_services()
+    with app.committing():
+        app.cluster.service("orders").run("SELECT tenant.choose_variable(true)")
+        assert app.cluster.service("orders").run("SHOW app.tenant") == "ada"
 
 
 @pytest.mark.parametrize("choose", [LOCAL, text("SET search_path = tenant"), text("SELECT tenant.choose()")])
@@ -219,6 +274,10 @@ def test_a_deferred_trigger_does_not_run_with_another_search_path(app: Applicati
     with pytest.raises(TransactionAborted, match="deferred"), app.committing(), app.engine.begin() as connection:
         connection.execute(LOCAL)
         connection.execute(text("INSERT INTO event VALUES (1)"))
+    with pytest.raises(TransactionAborted, match="deferred"), app.committing():
+        for statement in ("INSERT INTO tenant.event VALUES (1)", "SELECT tenant.choose_variable(true)"):
+            with app.engine.begin() as connection:
+                connection.execute(text(statement))
 
 
 def test_a_deferrable_trigger_is_refused_only_after_set_constraints(app: Application) -> None:

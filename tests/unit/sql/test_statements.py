@@ -163,3 +163,25 @@ def test_the_settings_that_a_statement_changes_are_recognised(
     sql: str, parameters: object, settings: list[object]
 ) -> None:
     assert list(describe(sql, Dialect.POSTGRESQL, parameters).settings) == settings
+
+
+@pytest.mark.parametrize(
+    ("sql", "calls", "settings"),
+    [
+        ("SELECT now(), count(*), nextval('s'), pg_advisory_lock(1) FROM t", [], []),
+        ('SELECT shop."Act"(f(x)) FROM t', ["f", "shop.Act"], []),
+        ("SELECT set_config(lower(x), '', false)", [], []),
+        ("SELECT set_config('a.b', '', x > 1)", [], [("a.b", True)]),
+        ("DO $$BEGIN UPDATE t SET a.b = 1; RAISE 'SET LOCAL ROLE x'; /* SET ROLE x */ END$$", [], []),
+        ("DO $$BEGIN IF x THEN SET LOCAL ROLE x; END IF; RESET a.b; END$$", [], [("a.b", False), ("role", True)]),
+        ("DO 'BEGIN PERFORM f(set_config(''a.b'', x, false)); END'", ["f"], [("a.b", False)]),
+        ("DO $$BEGIN EXECUTE format('SET LOCAL %I = 1', x); END$$", [], [("", True)]),
+        ("DO $$BEGIN EXECUTE 'SELECT set_config(''a.b'', $1, true)' USING x; END$$", [], [("a.b", True)]),
+        ("DO $$BEGIN EXECUTE 'UPDATE ' || t || format(' SET %I = 1', c); END$$", [], []),
+    ],
+)
+def test_the_ways_in_which_a_statement_may_hide_a_setting_are_recognised(
+    sql: str, calls: list[str], settings: list[object]
+) -> None:
+    code = describe(sql, Dialect.POSTGRESQL).code
+    assert (sorted(code.calls), sorted(code.settings)) == (calls, settings)
