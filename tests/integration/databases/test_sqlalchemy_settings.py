@@ -140,10 +140,11 @@ def test_a_setting_that_a_listener_adds_ends_at_the_provisional_commit(app: Appl
 def test_callproc_reveals_its_settings(app: Application) -> None:
     app.url = str(app.engine.url.set(drivername="postgresql+psycopg2"))  # psycopg 3 has no callproc()
     app.register()
-    with app.refusing("cannot tell"), app.session() as session:
+    with app.committing(), app.session() as session:
         session.connection().connection.cursor().callproc("set_config", ["search_path", "tenant", True])
         session.commit()
         assert session.scalar(text("SELECT current_schema")) == "public"
+    with app.refusing("cannot tell"), app.session() as session:
         session.connection().connection.cursor().callproc("tenant.choose_variable", [True])
         session.commit()
         session.execute(text("SELECT 1"))
