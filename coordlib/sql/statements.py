@@ -323,7 +323,8 @@ class _ScriptReader:
         # The block may not reach a given statement, so only the server knows its writes and settings. A separate
         # reader keeps its calls of `set_config` from being recorded.
         advisory_locks = _ScriptReader(self._dialect)._read_calls(code) & Impact.ANY_ADVISORY
-        return Impact.MAY_WRITE | advisory_locks
+        notification = Impact.NOTIFIES if "notify" in code or "pg_notify" in code else Impact.NONE
+        return Impact.MAY_WRITE | advisory_locks | notification
 
     def _read_set(self, tokens: list[str]) -> Impact:
         """Read what follows SET or RESET."""

@@ -33,6 +33,7 @@ from coordlib.databases.postgresql.local_settings import (
     has_deferred_triggers_sql,
 )
 from coordlib.databases.postgresql.protocol import PostgreSQLBase
+from coordlib.databases.postgresql.writes import HAS_FOREIGN_WRITES, TRANSACTION_NUMBER
 from coordlib.databases.sqlalchemy.savepoints import ROLL_BACK_TO_SAVEPOINT, SET_SAVEPOINT
 from coordlib.errors import TransactionRefused, UsageError
 from coordlib.sql.routines import NO_CODE
@@ -49,15 +50,16 @@ _IDENTITY: Final = "concat_ws('/', current_setting('search_path'), current_user,
 _STORE_IDENTITY: Final = f"SELECT set_config('coordlib.identity', {_IDENTITY}, true)"
 _STORED_IDENTITY: Final = "current_setting('coordlib.identity')"
 # Whether anything has been written since the savepoint. The transaction holds a lock on its own id, and a savepoint
-# gets a second id, with a second lock, when it first changes or locks a row.
+# gets a second id, with a second lock, when it first changes or locks a row. A write to a foreign table gets none, so
+# it counts even if it came before the savepoint.
 _HAS_NEW_WRITES: Final = (
-    "SELECT (CASE WHEN pg_current_xact_id_if_assigned() IS NULL THEN false ELSE "
+    f"SELECT (CASE WHEN {HAS_FOREIGN_WRITES} THEN true WHEN pg_current_xact_id_if_assigned() IS NULL THEN false ELSE "
     "(SELECT count(*) > 1 FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid') END)::text"
 )
 # Selects the open transaction's id (NULL unless it has written), its isolation level, and whether it has an open
 # cursor. asyncpg's cursors are ignored, because it leaves them open on the server even after their last row.
 _EARLIER_WORK: Final = (
-    "SELECT pg_current_xact_id_if_assigned()::text, current_setting('transaction_isolation'), "
+    f"SELECT {TRANSACTION_NUMBER}, current_setting('transaction_isolation'), "
     "(EXISTS (SELECT FROM pg_cursors WHERE name <> '' AND name !~ '^__asyncpg' AND NOT is_holdable))::text"
 )
 # Whether the search path or the role differs from the one that the connection started with.
