@@ -36,6 +36,7 @@ __all__ = [
     "IdleConnections",
     "PooledResource",
     "ReadOnlyServer",
+    "UnrelatedServer",
     "default_connect_s",
 ]
 
@@ -68,6 +69,10 @@ B = TypeVar("B", bound="AdapterBranch[Any, Any]", covariant=True)
 
 class ReadOnlyServer(ConfigError):
     """A connection leads to a standby or a read-only server, which must neither list nor finish prepared branches."""
+
+
+class UnrelatedServer(ConfigError):
+    """A connection leads to a server that is neither the one on which a branch was prepared, nor one of its replicas."""
 
 
 class _Idle(NamedTuple, Generic[C]):

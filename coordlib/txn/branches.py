@@ -11,7 +11,7 @@ Adapters for databases are in `coordlib.databases`; applications may write their
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from enum import Enum
 from typing import Generic, NamedTuple, TypeVar
 
@@ -176,6 +176,7 @@ class Recoverable(ABC):
         Commit or roll back a prepared branch. It is safe to call this more than once.
 
         If the branch no longer exists, the result must be HAZARD unless the resource can prove how the branch ended.
+        If it should commit and is known to be on an unrelated server, raise an exception, so that it stays in the log.
 
         Raises:
             ResourceBusy: The branch cannot be finished yet.
@@ -193,6 +194,18 @@ class Recoverable(ABC):
 
         Raises:
             Exception: The resource is currently unreachable. Recovery tries again later.
+        """
+        return False
+
+    def is_any_unrelated(self, bquals: Collection[bytes]) -> bool:
+        """
+        Return True if any of these branches is known to have been prepared on a server that is unrelated to this one.
+
+        Two databases then have the same resource name, which is reported to the operators. A primary and its replicas
+        are related. By default, the resource cannot tell.
+
+        Raises:
+            Exception: The resource is currently unreachable.
         """
         return False
 

@@ -12,6 +12,9 @@ There are three ways to take over from the initiator:
 
 Recovery never guesses an outcome; it always asks the log (see `recovery_requests`). It has no clock and no schedule of
 its own: `api.transactions.agent` decides when each of the three runs.
+
+Invariant: a branch that the log has committed is never rolled back. The log forgets it only on proof of its commit, and
+otherwise keeps it pending, or keeps a note by which it is recognised if it turns up.
 """
 
 from __future__ import annotations
@@ -39,6 +42,7 @@ from coordlib.txn.recovery_requests import (
     outcome_gen,
     record_heuristic_gen,
     record_note_gen,
+    remove_note_gen,
     report_finish_gen,
     resolve_gen,
 )
@@ -61,6 +65,9 @@ ATTEMPT_TIMEOUT_MS: Final = 2000
 PAUSE_SECONDS: Final = 0.05
 PAUSE_SECONDS_MAX: Final = 5.0
 """The pause between those attempts grows from `PAUSE_SECONDS` to this length."""
+
+OWNER_SECONDS: Final = 0.25
+"""How long a search leaves a decided branch to the process that has prepared it, which is normally about to finish."""
 
 ATTEMPTS_MAX: Final = 24
 """
@@ -215,30 +222,31 @@ def recover_gen(resource: Recoverable, recovery: Recovery, stalled: Mapping[byte
     """
     prepared: list[PreparedBranch] = yield Do(resource.prepared)
     in_doubt: list[InDoubt] = []
-    for branch in sorted(prepared):
+    decided: dict[PreparedBranch, LoggedOutcome] = {}
+    for branch in prepared:
         if recovery.is_live(branch.gtid) and branch.gtid not in stalled:
             continue
-        why = yield from _recover_branch_gen(resource, branch, recovery, stalled.get(branch.gtid))
-        if why is not None:
-            in_doubt.append(InDoubt(branch, why))
-    return in_doubt
+        outcome = yield from _outcome_of_branch_gen(resource, branch, recovery, stalled.get(branch.gtid))
+        if outcome.status is TxStatus.NONE:  # the transaction may still commit or abort
+            in_doubt.append(InDoubt(branch, UNDECIDED))
+        else:
+            decided[branch] = outcome
+    if decided:
+        yield Pause(OWNER_SECONDS)
+        # Another process may have finished a branch since the first listing, which also takes it off the log's list.
+        still_prepared: list[PreparedBranch] = yield Do(resource.prepared)
+        for branch in sorted(decided.keys() & still_prepared):
+            why = yield from _recover_branch_gen(resource, branch, decided[branch], recovery)
+            if why is not None:
+                in_doubt.append(InDoubt(branch, why))
+    return sorted(in_doubt)
 
 
-def _recover_branch_gen(
+def _outcome_of_branch_gen(
     resource: Recoverable, branch: PreparedBranch, recovery: Recovery, deadline_ms: int | None
-) -> OpGen[str | None]:
+) -> OpGen[LoggedOutcome]:
     """
-    Finish a prepared branch and return None, or return the reason why it remains in doubt.
-
-    A branch normally ends as its transaction did. The branch of a callee needs more care, because the request that it
-    served may have been executed twice. It commits only if the decision lists it. If the transaction has committed and
-    the branch is *unlisted*, there are two explanations:
-
-    * The initiator never received its vote, so it must be rolled back.
-    * It has committed and the log has stopped listing it, but its database has then failed over and lost that commit.
-
-    If the database has failed over, the two cannot be told apart. The branch is then reported, and waits for an
-    operator.
+    Ask the log about a prepared branch.
 
     Args:
         deadline_ms: The transaction's deadline, if it is known. A journal and a callee's branch supply their own.
@@ -248,54 +256,56 @@ def _recover_branch_gen(
         deadline_ms = yield Do(partial(resource.deadline_ms, branch.gtid, branch.bqual))
     elif callee_name is not None:
         deadline_ms = callee_name.deadline_ms
-    outcome = yield from outcome_gen(branch.gtid, branch.bqual, recovery, deadline_ms=deadline_ms)
-    if outcome.status is TxStatus.NONE:  # the transaction may still commit or abort
-        return UNDECIDED
+    return (yield from outcome_gen(branch.gtid, branch.bqual, recovery, deadline_ms=deadline_ms))
 
-    is_callee = callee_name is not None
-    is_unlisted = is_callee and outcome.status is TxStatus.COMMITTED and branch.bqual not in outcome.pending
+
+def _recover_branch_gen(
+    resource: Recoverable, branch: PreparedBranch, outcome: LoggedOutcome, recovery: Recovery
+) -> OpGen[str | None]:
+    """
+    Finish a prepared branch of a decided transaction and return None, or return the reason why it remains in doubt.
+
+    A branch normally ends as its transaction did. The branch of a callee needs more care, because the request that it
+    served may have been executed twice. It commits only if the decision includes it. If the transaction has committed
+    and the branch is *unlisted*, there are two explanations:
+
+    * The initiator never received its vote, so it must be rolled back.
+    * It has committed and the log has stopped listing it, but its database has then failed over and lost that commit.
+
+    If the database has failed over, the two cannot be told apart. The branch is then reported, and waits for an
+    operator.
+    """
+    is_callee = _name_if_callee(branch) is not None
+    is_unlisted = is_callee and outcome.status is TxStatus.COMMITTED and not outcome.includes(branch.bqual)
     should_commit = outcome.decision_by_hand if is_unlisted else outcome.is_committed
-    if should_commit:
-        return (yield from _finish_branch_gen(resource, branch, recovery, commit=True, is_unlisted=is_unlisted))
-
-    # Before rolling back or raising an alarm, make sure that the branch is still prepared.
-    still_prepared: list[PreparedBranch] = yield Do(resource.prepared)
-    if branch not in still_prepared:
-        # Another process has finished the branch in the meantime, which may be why the log no longer lists it.
-        return None
     if should_commit is None:  # neither the log nor an operator says how the branch must end
         has_failed_over = yield from _check_for_failover_gen(resource, branch, outcome, recovery)
         if outcome.status is TxStatus.UNKNOWN:  # the log has dropped the record
             return _TOO_OLD
         if has_failed_over:
             return _AFTER_FAILOVER
-        # Without a failover, the branch is unlisted because the initiator never received its vote, so roll it back.
-    return (yield from _finish_branch_gen(resource, branch, recovery, commit=False, is_unlisted=is_unlisted))
+        should_commit = False  # without a failover, the initiator has never received its vote
+
+    try:
+        finish: Finish = yield Do(partial(resource.finish, branch, should_commit))
+    except Exception as error:
+        # For example, a connection still holds the branch, or a privilege is missing.
+        return f"cannot be finished now: {error}"
+    if finish in (Finish.UNVERIFIED, Finish.HAZARD):
+        # The branch has just vanished, so another process has finished it. This process has no proof of how it ended,
+        # so it reports nothing. A sweep follows up if the branch stays pending.
+        return None
+    if finish is Finish.DONE and is_callee and not should_commit:
+        warn_of_unclaimed_work(branch.gtid, has_committed=is_unlisted)
+    if finish is Finish.DONE and branch.bqual in outcome.missed:
+        yield from remove_note_gen(branch.gtid, branch.bqual, recovery)  # it was a false alarm
+    yield from report_finish_gen(branch, finish, recovery, counter="recovered")
+    return None
 
 
 def _name_if_callee(branch: PreparedBranch) -> BranchName | None:
     name = BranchName.unpack(branch.bqual)
     return name if name is not None and name.execution else None  # only a callee numbers its executions
-
-
-def _finish_branch_gen(
-    resource: Recoverable, branch: PreparedBranch, recovery: Recovery, *, commit: bool, is_unlisted: bool
-) -> OpGen[str | None]:
-    """Commit or roll back a branch, and report that to the log. If the resource fails, return the reason."""
-    try:
-        finish: Finish = yield Do(partial(resource.finish, branch, commit))
-    except Exception as error:
-        # For example, a connection still holds the branch, or a privilege is missing.
-        return f"cannot be finished now: {error}"
-    if finish is Finish.UNVERIFIED and commit:
-        # The branch has just vanished, so another process has finished it. This process has no proof of how it ended,
-        # so it reports nothing. A sweep follows up if the branch stays pending.
-        return None
-    was_rolled_back = finish is Finish.DONE and not commit
-    if was_rolled_back and _name_if_callee(branch) is not None:
-        warn_of_unclaimed_work(branch.gtid, has_committed=is_unlisted)
-    yield from report_finish_gen(branch, finish, recovery, counter="recovered")
-    return None
 
 
 def _check_for_failover_gen(

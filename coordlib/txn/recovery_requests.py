@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
 from coordlib.machine import commands
-from coordlib.machine.transaction_replies import TxClock, TxReport, TxStatus, TxVerdict
+from coordlib.machine.transaction_replies import HeuristicNote, HeuristicRow, TxClock, TxReport, TxStatus, TxVerdict
 from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import AllShards, OpGen, Request
 from coordlib.txn.branches import Finish, PreparedBranch
@@ -29,11 +29,13 @@ __all__ = [
     "Recovery",
     "is_alive_gen",
     "is_listening_gen",
+    "is_missed",
     "is_process_running_gen",
     "outcome_gen",
     "process_name_of",
     "record_heuristic_gen",
     "record_note_gen",
+    "remove_note_gen",
     "report_finish_gen",
     "request_gen",
     "resolve_gen",
@@ -45,6 +47,9 @@ SHARD_LAG_MS_MAX: Final = 1000
 
 _DECIDED_BY_HAND: Final = {Finish.HEURISTIC_COMMIT.value: True, Finish.HEURISTIC_ROLLBACK.value: False}
 """The notes that record an operator's decision about a branch, each with True for commit and False for rollback."""
+
+_NOT_FOUND: Final = (Finish.HAZARD.value, Finish.UNVERIFIED.value, Finish.HEURISTIC_ROLLBACK.value)
+"""The notes that a process leaves if it finds neither a branch that it should commit, nor proof of that commit."""
 
 IN_DOUBT: Final = "in-doubt"
 """The note for a branch that is still prepared after a failover, and waits for an operator's decision."""
@@ -76,6 +81,9 @@ class Recovery(Protocol):
     def count(self, name: str, number: int = 1) -> None:
         """Add `number` to the counter with this name, for the statistics."""
 
+    def report_shared_name(self, resource_name: str) -> None:
+        """Tell the operators that unrelated servers are registered under one name. Must neither block nor raise."""
+
 
 def request_gen(kind: RequestKind, body: bytes, recovery: Recovery, to: AllShards | int) -> OpGen[list[Any]]:
     """
@@ -95,7 +103,7 @@ class LoggedOutcome(NamedTuple):
     The log's knowledge of a transaction and one of its branches.
 
     The log keeps a *note* about a branch that did not end as decided, that waits for an operator, or that an operator
-    has decided.
+    has decided. Any note takes its branch off the list of pending branches.
 
     All fields come from a single query, because the log may drop the record of a finished transaction at any time.
     """
@@ -103,6 +111,12 @@ class LoggedOutcome(NamedTuple):
     status: TxStatus
     pending: frozenset[bytes] = frozenset()  # the bquals of a committed transaction's unfinished branches
     note: str = ""  # the log's note about the branch: `IN_DOUBT`, the value of a `Finish`, or "" if there is none
+    missed: frozenset[bytes] = frozenset()  # see `is_missed`; for these branches, `note` is ""
+    decided_by_hand: frozenset[bytes] = frozenset()
+
+    def includes(self, bqual: bytes) -> bool:
+        """Return True if the branch is part of a commit, and is not known to have carried that out."""
+        return bqual in self.pending or bqual in self.missed
 
     @property
     def decision_by_hand(self) -> bool | None:
@@ -157,9 +171,23 @@ def outcome_gen(
         if status == TxStatus.COMMITTED:
             # DECIDE has reached the log first. Ask again, because the reply to RESOLVE omits the pending branches.
             return (yield from outcome_gen(gtid, bqual, recovery, deadline_ms=deadline_ms))
-    note = next((entry.outcome for entry in report.notes if entry.bqual == bqual), "")
-    pending = frozenset(branch.bqual for branch in report.pending)
-    return LoggedOutcome(TxStatus(status), pending, note)
+    notes = {note.bqual: note.outcome for note in report.notes if not is_missed(note)}
+    return LoggedOutcome(
+        TxStatus(status),
+        pending=frozenset(branch.bqual for branch in report.pending),
+        note=notes.get(bqual, ""),
+        missed=frozenset(note.bqual for note in report.notes if is_missed(note)),
+        decided_by_hand=frozenset(noted for noted, note in notes.items() if note in _DECIDED_BY_HAND),
+    )
+
+
+def is_missed(note: HeuristicNote | HeuristicRow) -> bool:
+    """
+    Return True if the note is from a process that has looked for its branch in vain, and not from an operator.
+
+    The process may have looked on the wrong server. So if the branch turns up, it still follows the decision.
+    """
+    return note.outcome in _NOT_FOUND and note.person.startswith(_SESSION_PREFIX)
 
 
 def _query_state_gen(gtid: bytes, recovery: Recovery) -> OpGen[TxReport]:
@@ -244,5 +272,13 @@ def record_heuristic_gen(gtid: bytes, bqual: bytes, finish: Finish, recovery: Re
 
 def record_note_gen(gtid: bytes, bqual: bytes, note: str, recovery: Recovery) -> OpGen[None]:
     recovery.count("heuristics")
+    return _write_note_gen(gtid, bqual, note, recovery)
+
+
+def remove_note_gen(gtid: bytes, bqual: bytes, recovery: Recovery) -> OpGen[None]:
+    return _write_note_gen(gtid, bqual, "", recovery)
+
+
+def _write_note_gen(gtid: bytes, bqual: bytes, note: str, recovery: Recovery) -> OpGen[None]:
     body = Transactions.heuristic.encode(gtid, bqual, note, recovery.process_name)
     yield from request_gen(RequestKind.COMMAND, body, recovery, to=ALL_HIGHEST)

@@ -15,13 +15,14 @@ The destinations `ALL_*` send a query to every shard of the cluster, and merge t
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
 from coordlib.machine.lock_replies import PinningBranch
 from coordlib.machine.locks import Locks
-from coordlib.machine.transaction_replies import TxPage
+from coordlib.machine.transaction_replies import TxPage, TxStatus
 from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import Do, OpGen
 from coordlib.txn.branches import Finish, PreparedBranch, Recoverable
@@ -88,6 +89,8 @@ def sweep_gen(
             del reachable[branch.resource.name]
     now_pending = frozenset((branch.gtid, branch.bqual) for branch in pending)
     yield from _sweep_pins_gen(reachable, process_name, now_pending, recovery)
+    for resource in reachable.values():
+        yield from _check_name_gen(resource, pending, recovery)
     return now_pending
 
 
@@ -141,6 +144,21 @@ def _sweep_branch_gen(swept: _SweptBranch, process_name: str, recovery: Recovery
     return False
 
 
+def _check_name_gen(resource: Recoverable, pending: Iterable[_SweptBranch], recovery: Recovery) -> OpGen[None]:
+    """
+    Report it if one of the `pending` branches has the name of `resource`, but was prepared on an unrelated server.
+
+    Every commit is pending for a moment, so under load this finds the mistake before any process has crashed.
+    """
+    bquals = [branch.bqual for branch in pending if branch.resource is resource]
+    if not bquals:
+        return
+    with suppress(Exception):  # the searches of the resource report why it cannot be reached
+        is_shared: bool = yield Do(partial(resource.is_any_unrelated, bquals))
+        if is_shared:
+            recovery.report_shared_name(resource.name)
+
+
 def _can_check_branch(resource: Recoverable, bqual: bytes, was_prepared_here: bool) -> bool:
     """
     Return True if this process is able to check whether a branch has finished.
@@ -171,29 +189,29 @@ def _sweep_pins_gen(
         key = (pin.gtid, pin.bqual)
         if key in pending or recovery.is_live(pin.gtid) or pin.resource in unreachable:
             continue
-        if resource is LISTENERS:
-            has_finished = yield from _can_unpin_listener_gen(pin.gtid, pin.bqual, recovery)
-        elif _can_check_branch(resource, pin.bqual, was_prepared_here=pin.node == process_name):
-            try:
-                prepared: list[PreparedBranch] = yield Do(resource.prepared)
-            except Exception:
-                recovery.count("retries")
-                unreachable.add(pin.resource)
-                continue
-            has_finished = not any((branch.gtid, branch.bqual) == key for branch in prepared)
-        else:
+        if not _can_check_branch(resource, pin.bqual, was_prepared_here=pin.node == process_name):
             continue
-        if has_finished:
+        try:
+            prepared: list[PreparedBranch] = yield Do(resource.prepared)
+        except Exception:
+            recovery.count("retries")
+            unreachable.add(pin.resource)
+            continue
+        if any((branch.gtid, branch.bqual) == key for branch in prepared):
+            continue
+        can_unpin = yield from _can_unpin_gen(pin.gtid, pin.bqual, recovery)
+        if can_unpin:
             recovery.forget([key])  # queues the report, which removes the pin
 
 
-def _can_unpin_listener_gen(gtid: bytes, bqual: bytes, recovery: Recovery) -> OpGen[bool]:
+def _can_unpin_gen(gtid: bytes, bqual: bytes, recovery: Recovery) -> OpGen[bool]:
     """
-    Return True if the transaction has aborted, or has committed and is not waiting for the `Listener` branch `bqual`.
+    Return True if the transaction is decided, and is not waiting for the branch `bqual`.
 
-    Until then, the listener's locks must not pass to another holder.
+    Until then, it means nothing that this process cannot find the branch, which may be a `Listener` or be on another
+    server. Its locks must not pass to another holder, and a report would also take it off the list of a commit.
     """
     name = BranchName.unpack(bqual)
-    deadline_ms = None if name is None else name.deadline_ms
+    deadline_ms = name.deadline_ms if name is not None and name.execution else None
     outcome = yield from outcome_gen(gtid, bqual, recovery, deadline_ms=deadline_ms)
-    return outcome.is_committed is not None and bqual not in outcome.pending
+    return outcome.status is not TxStatus.NONE and bqual not in outcome.pending

@@ -614,8 +614,8 @@ class ServiceBranches:
 
     def _repeat_decision_gen(self, branch: ServiceBranch, *, commit: bool) -> OpGen[None]:
         """Try again to finish the participants that an earlier commit or rollback has left unfinished."""
-        if commit and any(participant.is_remote for participant in branch.participants):
-            # The log shows whether remote participants that do not answer have finished.
+        if commit:
+            # The log shows whether participants that do not answer have finished.
             outcome = yield from self._ask_log_gen(branch)
             yield from self._follow_log_gen(branch, outcome)
         else:
@@ -640,15 +640,11 @@ class ServiceBranches:
         lists it.
         """
         if outcome.status is TxStatus.COMMITTED:
-            listed = [participant for participant in branch.participants if _is_listed(participant, outcome)]
-            if not listed and branch.has_random_number and not branch.is_decided:
+            is_included = any(outcome.includes(bqual) for each in branch.participants for bqual in _bquals_of(each))
+            if not is_included and branch.has_random_number and not branch.is_decided:
                 yield from self._end_unlisted_gen(branch)
                 return
-            # Drop remote participants that are no longer pending. They have finished, and cannot confirm that if their
-            # process has died.
-            branch.participants = [
-                participant for participant in branch.participants if participant in listed or not participant.is_remote
-            ]
+            branch.participants = [each for each in branch.participants if _must_wait_for(each, branch, outcome)]
 
         if branch.decision is True or outcome.is_committed is True:
             yield from self._apply_decision_and_report_gen(branch, commit=True)
@@ -783,6 +779,14 @@ def _may_be_prepared_again(gtid: bytes, database_branch: Branch[Any]) -> bool:
         return True  # the database may be failing over now, and the recovery search logs the error
 
 
-def _is_listed(participant: Participant, outcome: LoggedOutcome) -> bool:
-    """Return True if the log lists any of the participant's database branches as unfinished."""
-    return any(bqual in outcome.pending for _resource, _node, bqual in participant.prepared)
+def _must_wait_for(participant: Participant, branch: ServiceBranch, outcome: LoggedOutcome) -> bool:
+    """Return False if the log shows that a participant of a commit has finished, which it may be unable to confirm."""
+    bquals = _bquals_of(participant)
+    if participant.is_remote:  # its process may have died
+        return not bquals.isdisjoint(outcome.pending)
+    # An operator takes over a branch whose database is lost, or has moved to another server.
+    return not branch.is_decided or bquals.isdisjoint(outcome.decided_by_hand)
+
+
+def _bquals_of(participant: Participant) -> set[bytes]:
+    return {bqual for _resource, _node, bqual in participant.prepared}

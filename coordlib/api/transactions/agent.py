@@ -28,6 +28,7 @@ from coordlib.api.base import Node
 from coordlib.api.transactions.forgetting import ForgetQueue
 from coordlib.api.transactions.gtids import GtidSource
 from coordlib.api.transactions.search_state import SearchState
+from coordlib.api.transactions.shared_names import explain_shared_name, publish_shared_name_gen
 from coordlib.errors import (
     ClusterClosed,
     CoordError,
@@ -107,6 +108,7 @@ class RecoveryAgent:
         self._is_checking_callers = False
         self._sweep_due_ms = 0
         self._pending_at_last_sweep: frozenset[tuple[bytes, bytes]] = frozenset()
+        self._shared_names: set[str] = set()  # those that have been logged
 
         # The threads and tasks that run the jobs.
         self._job_pool = WorkerPool("coordlib-transactions-help", JOB_THREADS, on_error=_log_failure)
@@ -366,6 +368,13 @@ class RecoveryAgent:
         """
         sweep = sweep_gen(dict(self.resources), self.process_name, self._pending_at_last_sweep, self)
         self._pending_at_last_sweep = self._node.run(sweep)
+
+    def report_shared_name(self, resource_name: str) -> None:
+        """Tell the operators that unrelated servers have one resource name: once in the log, and through `doctor`."""
+        if resource_name not in self._shared_names:
+            self._shared_names.add(resource_name)
+            log.warning("%s", explain_shared_name(resource_name), extra={"event": "transaction.shared-name"})
+        self.run_later(publish_shared_name_gen(resource_name, self))
 
     # -- searches of the resources
 

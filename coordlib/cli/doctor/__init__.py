@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from coordlib.api.cluster.cluster import Cluster
-from coordlib.cli.doctor.cluster import STATES_NOT_COMPARED, check_cluster, check_events, check_states
+from coordlib.cli.doctor.cluster import STATES_NOT_COMPARED, check_cluster, check_events, check_resource_names, check_states
 from coordlib.cli.doctor.disk import check_disk
 from coordlib.cli.doctor.etcd import check_etcd_servers, time_etcd_write
 from coordlib.cli.doctor.findings import FAIL, NOTE, OK, SLOW_SYNC_MS, WARN, Finding
@@ -132,9 +132,10 @@ def _check_client(arguments: argparse.Namespace, reason: str) -> list[Finding]:
         event_findings = check_events(observer) if arguments.events else []
         state_findings = check_states(observer) if arguments.state else []
         surveys = observer.surveys()
+        name_findings = check_resource_names(observer, surveys)
     findings = [Finding(OK, f"settings: a client of cluster {settings.cluster!r}, because {reason}")]
     if surveys[0].statuses:
-        findings += check_cluster(surveys)
+        findings += check_cluster(surveys) + name_findings
         findings += event_findings
     else:
         problems = [surveys[0].headline, *surveys[0].problems()]
@@ -159,6 +160,7 @@ def _check_member(settings: dict[str, Any], arguments: argparse.Namespace) -> li
         state_findings = check_states(observer) if arguments.state else []
         # There is one survey for each shard. All shards run on the same hosts, so some checks need only the first.
         surveys = observer.surveys()
+        name_findings = check_resource_names(observer, surveys)
 
     findings = [Finding(OK, f"settings: member {node!r} of {len(members)} in cluster {settings['cluster']!r}")]
     findings += check_member_list(members, surveys[0])
@@ -169,7 +171,7 @@ def _check_member(settings: dict[str, Any], arguments: argparse.Namespace) -> li
             findings += check_port(endpoint_of(listening_endpoint(settings), shard))
         findings += check_peers(settings, survey, shard)
     findings += check_disk(settings, surveys)
-    findings += check_cluster(surveys, node)
+    findings += check_cluster(surveys, node) + name_findings
     return findings + event_findings + state_findings
 
 
@@ -212,9 +214,10 @@ def _check_member_with_log_in_etcd(
         if compares_states:
             state_findings = check_states(observer)
         surveys = observer.surveys()
+        name_findings = check_resource_names(observer, surveys)
     if not surveys[0].statuses:
         findings.append(Finding(FAIL, f"cluster: etcd lists members that do not answer, at {', '.join(endpoints)}"))
-    findings += check_cluster(surveys)
+    findings += check_cluster(surveys) + name_findings
     return findings + state_findings
 
 

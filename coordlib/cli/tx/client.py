@@ -27,7 +27,7 @@ from coordlib.txn.gtid import (
     postgresql_gid,
 )
 from coordlib.txn.outcomes import ALL_HIGHEST, ALL_LISTED, ALL_OUTCOMES, is_presumed_abort
-from coordlib.txn.recovery_requests import IN_DOUBT
+from coordlib.txn.recovery_requests import IN_DOUBT, is_missed
 
 # This command's own reason for an unknown outcome. The cluster never sends it. See `TxClient.state`.
 NO_RECORD: Final = "no-record"
@@ -74,7 +74,8 @@ class TxState(NamedTuple):
         name = BranchName.unpack(bqual)
         is_of_callee = name is not None and name.execution != 0  # 0 in the initiator's own branches
         is_pending = any(branch.bqual == bqual for branch in self.pending)
-        return self.status is TxStatus.COMMITTED and is_of_callee and not is_pending
+        was_missed = any(note.bqual == bqual and is_missed(note) for note in self.notes)
+        return self.status is TxStatus.COMMITTED and is_of_callee and not is_pending and not was_missed
 
 
 class TxClient(Client):

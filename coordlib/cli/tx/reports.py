@@ -147,7 +147,7 @@ def _advice_for_prepared_branch(bqual: bytes, state: TxState) -> str:
     if state.omits_callee_branch(bqual):
         return (
             "the decision does not list this branch of a callee: if it is still prepared, recovery rolls it back, "
-            "unless PostgreSQL has failed over or an operator has decided otherwise"
+            "unless its database has failed over or an operator has decided otherwise"
         )
     return "any process that has registered this database ends the branch within half a minute"
 
