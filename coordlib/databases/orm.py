@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import os
 from abc import abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from enum import Enum, auto
 from typing import Any, Final, Generic, TypeAlias, TypeVar
@@ -64,6 +64,10 @@ class OrmResource(ResourceBase[C], FrameworkResource[C]):
     def predates_failover(self, bqual: bytes) -> bool:
         """Return True if the database is known to have failed over since a branch was prepared."""
         return self._adapter is not None and self._adapter.predates_failover(bqual)
+
+    def is_any_unrelated(self, bquals: Collection[bytes]) -> bool:
+        """Return True if any of these branches is known to have been prepared on an unrelated server."""
+        return self._adapter is not None and self._adapter.is_any_unrelated(bquals)
 
     def is_timeout(self, error: BaseException) -> bool:
         """Return True if `error` is one that a transaction's timeout can cause in the driver."""

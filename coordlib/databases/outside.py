@@ -6,8 +6,8 @@ in a task that outlives its transaction. An abort would not undo such a statemen
 To *refuse* a statement is to raise `UsageError` instead of running it, and to prevent the transaction from committing.
 
 Invariant: such a statement neither writes nor takes a lock that would end before the real commit. It may read, unless
-it would miss what the transaction has written through the same engine or alias, or would look on a replica for what the
-application believes it has committed.
+it would miss what the transaction has written through the same engine or alias, or would look in the same database
+or its replica for what the application believes it has committed.
 
 The Django and SQLAlchemy adapters describe each statement by its `Impact`, a set of flags for what its text shows.
 `WRITES` is a certain write, `MAY_WRITE` is for example a call of a stored function, and `UNOBSERVED` is direct use of
@@ -31,6 +31,7 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from coordlib.databases.base import sqlstate_of, unwrap
+from coordlib.databases.instances import MYSQL_INSTANCE, MYSQL_IS_READ_ONLY, POSTGRESQL_INSTANCE
 from coordlib.databases.view_batches import running_batch
 from coordlib.errors import RefusalReason, UsageError
 from coordlib.patches.thread_pools import PoolJob, Submitter, running_job
@@ -44,29 +45,29 @@ log = logging.getLogger("coordlib")
 _FORBIDDEN: Final = Impact.WRITES | Impact.UNOBSERVED | Impact.LOCKS
 """What is always refused: writes, unchecked use of the driver's connection, and locks that end with a transaction."""
 
-_READS_NO_ROWS: Final = Impact.RELEASES_ADVISORY | Impact.SAVEPOINT | Impact.SETS_TRANSACTION | Impact.ENDS_TRANSACTION
-"""The statements that a replica may always run. Some of them would fail if a query came first."""
+_READS_NO_ROWS: Final = Impact.ADVISORY_LOCK | Impact.SAVEPOINT | Impact.SETS_TRANSACTION | Impact.ENDS_TRANSACTION
+"""The statements that cannot miss a committed row. Some of them would fail if a query came first."""
 
-_SELECT_IF_REPLICA: Final = {
+_SELECT_DATABASE: Final = {
     Dialect.POSTGRESQL: (
-        "SELECT current_database()::text "
-        "WHERE pg_is_in_recovery() OR current_setting('default_transaction_read_only') = 'on'"
+        "SELECT current_database()::text, CASE WHEN NOT pg_is_in_recovery() "
+        f"AND current_setting('default_transaction_read_only') = 'off' THEN {POSTGRESQL_INSTANCE}::text END"
     ),
-    Dialect.MARIADB: "SELECT DATABASE() FROM DUAL WHERE @@read_only OR @@innodb_read_only",
+    Dialect.MARIADB: f"SELECT DATABASE(), IF({MYSQL_IS_READ_ONLY}, NULL, {MYSQL_INSTANCE})",
 }
-"""Queries that select the name of the connection's database, but only on a standby or a read-only server."""
+"""Queries that select the `name` and the `instance` of a connection's `DatabaseName`."""
 
 _NOT_UNDERSTOOD: Final = (1064, 1193)
 """The codes of MySQL for a syntax error and for an unknown variable."""
 
-_replicas: Final[WeakKeyDictionary[object, DatabaseName | None]] = WeakKeyDictionary()
+_databases: Final[WeakKeyDictionary[object, DatabaseName | None]] = WeakKeyDictionary()
 """The answers to those queries, by the driver's connection."""
 
-_STALE_REPLICA: Final = (
-    "this replica cannot see the rows that have just been committed, because a commit is only provisional until the "
-    "distributed transaction ends. Read from the primary: begin your router's db_for_read() or get_bind() with "
-    "`if cluster.in_transaction(): return primary`. If old rows are acceptable, read them in "
-    "`with coordlib.independent():`"
+_MISSES_COMMIT: Final = (
+    "a replica or a second connection to the database cannot see the rows that have just been committed, because a "
+    "commit is only provisional until the distributed transaction ends. Read where you have written: begin your "
+    "router's db_for_read() or get_bind() with `if cluster.in_transaction(): return primary`. If old rows are "
+    "acceptable, read them in `with coordlib.independent():`"
 )
 
 # SQLSTATE codes
@@ -139,8 +140,8 @@ class OutsideConnection(NamedTuple):
         # Releasing an advisory lock (one of the database's named locks) reads no rows, so it cannot miss a write.
         if misses_writes and Impact.RELEASES_ADVISORY not in impact:
             raise refuse()
-        if self._is_stale_replica(transaction, statement):
-            raise transaction.refuse("missed-write", _STALE_REPLICA)
+        if self._misses_commit(transaction, statement):
+            raise transaction.refuse("missed-write", _MISSES_COMMIT)
         if impact & Impact.ADVISORY_LOCK:  # it acquires or releases one
             # The transaction tracks these locks, because releasing one before the commit may be unsafe.
             transaction.before_lock_statement(statement, self.dbapi_connection)
@@ -152,29 +153,29 @@ class OutsideConnection(NamedTuple):
             raise refuse()
         return _read_only(self.dbapi_connection, refuse)
 
-    def _is_stale_replica(self, transaction: CurrentTransaction | Submitter, statement: Statement) -> bool:
-        """Return True if a statement would read from a replica that lacks a provisionally committed write."""
+    def _misses_commit(self, transaction: CurrentTransaction | Submitter, statement: Statement) -> bool:
+        """Return True if a statement would read a database, or its replica, without a provisionally committed write."""
         if not (transaction.is_open and transaction.written_databases):
             return False
         if statement.impact & _READS_NO_ROWS or statement.is_only_set:  # SET TRANSACTION may still follow a SET
             return False
-        database = self._replicated_database()
+        database = self._reached_database()
         return database is not None and transaction.has_committed_writes(database)
 
-    def _replicated_database(self) -> DatabaseName | None:
-        """Return the connection's database if it is a replica, and otherwise None. Each connection is asked once."""
-        query = _SELECT_IF_REPLICA.get(self.dialect)
+    def _reached_database(self) -> DatabaseName | None:
+        """Return the connection's database, or None if its server cannot tell. Each connection is asked once."""
+        query = _SELECT_DATABASE.get(self.dialect)
         if query is None:
             return None
         # SQLAlchemy's wrappers for asynchronous drivers do not support weak references.
         driver = unwrap(getattr(self.dbapi_connection, "driver_connection", self.dbapi_connection))
-        if driver not in _replicas:
+        if driver not in _databases:
             row = self._select_if_understood(query)
-            _replicas[driver] = None if row is None else DatabaseName(self.dialect, row[0])
-        return _replicas[driver]
+            _databases[driver] = None if row is None else DatabaseName(self.dialect, row[0], row[1])
+        return _databases[driver]
 
     def _select_if_understood(self, query: str) -> Any:
-        """Return a query's row, or None if it has none or the server merely speaks MySQL's protocol, as Sphinx does."""
+        """Return a query's row, or None if the server merely speaks MySQL's protocol, as Sphinx does."""
         with closing(self.dbapi_connection.cursor()) as cursor:
             try:
                 cursor.execute(query)
@@ -223,7 +224,7 @@ class OutsideConnection(NamedTuple):
         # MAY_WRITE counts as a write here. If we asked the server, as `running` does, the transaction could commit on
         # its own thread before the answer arrived.
         writes_or_locks = impact & (_FORBIDDEN | Impact.MAY_WRITE | Impact.ACQUIRES_ADVISORY)
-        if misses_writes or writes_or_locks or self._is_stale_replica(job.submitter, statement):
+        if misses_writes or writes_or_locks or self._misses_commit(job.submitter, statement):
             job.check("a statement")
 
     def _refuse(self, transaction: CurrentTransaction) -> Exception:

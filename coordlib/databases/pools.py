@@ -72,7 +72,10 @@ class ReadOnlyServer(ConfigError):
 
 
 class UnrelatedServer(ConfigError):
-    """A connection leads to a server that is neither the one on which a branch was prepared, nor one of its replicas."""
+    """A connection leads to a server that is neither the one on which a branch was prepared, nor its replica."""
+
+    def __init__(self, message: str = "the branch was prepared on another server with the same resource name") -> None:
+        super().__init__(message)
 
 
 class _Idle(NamedTuple, Generic[C]):

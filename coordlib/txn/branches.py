@@ -341,7 +341,7 @@ class Branch(ABC, Generic[C]):
 
     def __init__(self, resource: Recoverable, bqual: bytes, connection: C) -> None:
         self.resource = resource
-        # `prepare` may append a few bytes that later help recovery to tell how the branch ended. The commit protocol
+        # The branch may append a few bytes that later help recovery to tell how it ended. The commit protocol
         # therefore reads this attribute only after the vote.
         self.bqual = bqual
         self.connection = connection

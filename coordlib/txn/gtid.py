@@ -21,7 +21,7 @@ which connects its error with the log and the trace of its process. That is the 
 A bqual names one branch within its transaction. It has 9 bytes, and two optional parts that its flags announce:
 
 * `EXECUTION` marks a branch of a callee. Its request may be delivered twice, so each *execution* gets a random number.
-* `EVIDENCE` marks data that the resource has appended while preparing, such as PostgreSQL's transaction number.
+* `EVIDENCE` marks data that the resource has appended by the time of its vote, such as PostgreSQL's transaction number.
 
 ======  ====  ==========================================================
 offset  size  field

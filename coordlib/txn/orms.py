@@ -58,10 +58,15 @@ InThread = Callable[[Callable[[], object]], Awaitable[object]]
 
 
 class DatabaseName(NamedTuple):
-    """The name of a database as its server reports it, which is the same on the primary and on its replicas."""
+    """A database as its server reports it. `instance` tells servers apart, and is None for a read-only one."""
 
     dialect: Dialect
     name: str
+    instance: str | None
+
+    def stands_for(self, primary: DatabaseName) -> bool:
+        """Return True if this is `primary` or may be its replica, as opposed to a shard that has the same name."""
+        return self in (primary, primary._replace(instance=None))
 
 
 class HookState(Protocol):

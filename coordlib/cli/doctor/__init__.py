@@ -15,7 +15,13 @@ from dataclasses import replace
 from typing import Any, Final
 
 from coordlib.api.cluster.cluster import Cluster
-from coordlib.cli.doctor.cluster import STATES_NOT_COMPARED, check_cluster, check_events, check_resource_names, check_states
+from coordlib.cli.doctor.cluster import (
+    STATES_NOT_COMPARED,
+    check_cluster,
+    check_events,
+    check_resource_names,
+    check_states,
+)
 from coordlib.cli.doctor.disk import check_disk
 from coordlib.cli.doctor.etcd import check_etcd_servers, time_etcd_write
 from coordlib.cli.doctor.findings import FAIL, NOTE, OK, SLOW_SYNC_MS, WARN, Finding

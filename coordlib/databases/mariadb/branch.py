@@ -15,8 +15,10 @@ from functools import partial
 from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 
 from coordlib.databases.base import AdapterBranch, Phase
+from coordlib.databases.instances import MYSQL_INSTANCE, MYSQL_IS_READ_ONLY
 from coordlib.databases.mariadb import error_codes
 from coordlib.databases.mariadb.drivers import session_of
+from coordlib.databases.mariadb.evidence import Evidence
 from coordlib.databases.mariadb.killer import Killer
 from coordlib.databases.mariadb.servers import ServerKind
 from coordlib.databases.mariadb.session import ServerSession, code_of
@@ -26,7 +28,7 @@ from coordlib.errors import ConfigError, UsageError, invariant
 from coordlib.sql.lexer import Dialect
 from coordlib.txn.aborts import text_of_error
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
-from coordlib.txn.gtid import BranchName
+from coordlib.txn.gtid import with_evidence
 from coordlib.txn.orms import DatabaseName
 
 __all__ = ["Connection", "MariaDBBranch", "MariaDBBranchOwner", "connection_lock_name", "read_only_error"]
@@ -34,7 +36,7 @@ __all__ = ["Connection", "MariaDBBranch", "MariaDBBranchOwner", "connection_lock
 Connection: TypeAlias = Any
 """A connection of PyMySQL or mysqlclient."""
 
-_FAIL_IF_READ_ONLY: Final = "transaction_isolation = IF(@@read_only, NULL, @@transaction_isolation)"
+_FAIL_IF_READ_ONLY: Final = f"transaction_isolation = IF({MYSQL_IS_READ_ONLY}, NULL, @@transaction_isolation)"
 """An assignment that changes nothing on a writable MySQL server, and is invalid on a read-only one."""
 
 
@@ -63,6 +65,10 @@ class MariaDBBranchOwner(PooledResource[Connection, "MariaDBBranch"]):
 
     PREPARES: ClassVar[bool] = True
     """Whether branches may be asked to prepare, in which case the server's settings must make that safe."""
+
+    @property
+    @abstractmethod
+    def database_id(self) -> bytes: ...
 
     @abstractmethod
     def check_isolation(self, level: str) -> None: ...
@@ -117,8 +123,6 @@ class MariaDBBranch(AdapterBranch[MariaDBBranchOwner, Connection]):
     ) -> None:
         super().__init__(resource, connection, gtid, bqual, remaining_s)
         self._give_back = give_back
-        self._xid = resource.xid(gtid, bqual)
-        self._connection_lock = connection_lock_name(gtid, bqual)
         self._kind = kind
         self._is_detached = False  # only on MySQL: whether `detach` has left the connection to the application
         self._is_restored = False  # whether the session has its own timeouts again, and has released the lock
@@ -141,11 +145,15 @@ class MariaDBBranch(AdapterBranch[MariaDBBranchOwner, Connection]):
         kind = self._kind
         session = self._session
         name = self.resource.name
-        self._isolation, database, is_read_only, writes_before, can_prepare, *timeouts = session.row(
-            f"SELECT @@{kind.ISOLATION}, DATABASE(), @@read_only, {kind.BASELINE}, {kind.CAN_PREPARE}, "
+        database, instance, server_id, is_read_only, self._isolation, baseline, can_prepare, *timeouts = session.row(
+            f"SELECT DATABASE(), {MYSQL_INSTANCE}, @@server_id, {MYSQL_IS_READ_ONLY}, "
+            f"@@{kind.ISOLATION}, {kind.BASELINE}, {kind.CAN_PREPARE}, "
             f"@@innodb_lock_wait_timeout, @@lock_wait_timeout, @@{kind.STATEMENT_TIMEOUT}, @@wait_timeout"
         )
-        self.database = DatabaseName(Dialect.MARIADB, database)
+        self.database = DatabaseName(Dialect.MARIADB, database, instance)
+        self.bqual = with_evidence(self.bqual, Evidence(self.resource.database_id, server_id).pack())
+        self._xid = self.resource.xid(self.gtid, self.bqual)
+        self._connection_lock = connection_lock_name(self.gtid, self.bqual)
         if is_read_only and self._give_back is not None:
             if not is_new:  # the connection may have outlived a switchover
                 raise read_only_error(name)
@@ -161,7 +169,7 @@ class MariaDBBranch(AdapterBranch[MariaDBBranchOwner, Connection]):
         try:
             session.execute(f"XA START {self._xid}")
             self._set_timeouts_and_lock(limited, f"GET_LOCK('{self._connection_lock}', 0)")
-            self._count_writes = kind.write_counter(session, writes_before)
+            self._count_writes = kind.write_counter(session, baseline)
         except BaseException as error:
             if code_of(error) in (error_codes.XAER_OUTSIDE, error_codes.XAER_RMFAIL):
                 raise UsageError(
@@ -225,7 +233,7 @@ class MariaDBBranch(AdapterBranch[MariaDBBranchOwner, Connection]):
         self.phase = Phase.PREPARING
         try:
             self._session.execute(f"XA PREPARE {self._xid}")
-            if self._kind.DETACHES and _is_of_callee(self.bqual):
+            if self._kind.DETACHES:
                 # A demoted server accepts XA PREPARE too, but the new primary would never receive the branch.
                 self._restore_session_on_primary()
         except self._session.Error as exc:
@@ -322,21 +330,10 @@ class MariaDBBranch(AdapterBranch[MariaDBBranchOwner, Connection]):
         self._end_and_check_outcome(finish, commit)
 
     def _finish_here(self, commit: bool) -> Finish:
-        """
-        Finish the branch on the connection that prepared it, unless the server has become read-only.
-
-        Only a callee's branch needs both checks of `MariaDB.on_primary`. If the new primary still has any other,
-        recovery completes it. MariaDB makes the first check itself. On MySQL, a prepared branch no longer needs the
-        session's settings, so the statement that restores them comes first, and makes that check.
-        """
-        finish = partial(self.resource.finish_on, self._session, self.gtid, self.bqual, commit)
+        """Finish the branch on the connection that prepared it, unless the server has become read-only."""
         try:
-            if _is_of_callee(self.bqual):
-                with self.resource.on_primary(self._session):
-                    return finish()
-            if self._kind.DETACHES:
-                self._restore_session_on_primary()
-            return finish()
+            with self.resource.on_primary(self._session):
+                return self.resource.finish_on(self._session, self.gtid, self.bqual, commit)
         except (self._session.Error, ReadOnlyServer):
             self._session.disconnect()  # so that the next attempt uses one of the resource's own connections
             raise
@@ -405,13 +402,8 @@ class MariaDBBranch(AdapterBranch[MariaDBBranchOwner, Connection]):
                 self._give_back(self.connection)
 
 
-def _is_of_callee(bqual: bytes) -> bool:
-    name = BranchName.unpack(bqual)
-    return name is not None and bool(name.execution)  # only a callee numbers its executions
-
-
 def read_only_error(name: str) -> ReadOnlyServer:
-    return ReadOnlyServer(f"{name!r} is read-only (read_only = ON), as a replica is: connect to the primary")
+    return ReadOnlyServer(f"{name!r} is read-only (read_only or innodb_read_only is on): connect to the primary")
 
 
 def connection_lock_name(gtid: bytes, bqual: bytes) -> str:

@@ -9,13 +9,17 @@ rolled back if not, and still open if it is locked.
 
 from __future__ import annotations
 
+import secrets
+from collections.abc import Iterable
 from typing import Final
 
 from coordlib.databases.mariadb import error_codes
+from coordlib.databases.mariadb.evidence import DATABASE_ID_SIZE, NO_DATABASE_ID, Evidence
 from coordlib.databases.mariadb.servers import account_of
 from coordlib.databases.mariadb.session import ServerSession, code_of, message_of
+from coordlib.databases.pools import UnrelatedServer
 from coordlib.errors import ConfigError
-from coordlib.txn.branches import ResourceBusy
+from coordlib.txn.branches import Finish, ResourceBusy
 from coordlib.txn.gtid import join_gtid, mint_ms_of
 
 __all__ = ["MARKER_TABLE", "MarkerTable", "ensure_marker_table"]
@@ -32,6 +36,9 @@ If an older branch has vanished from the server, nothing proves whether it has c
 _PRUNED_MAX: Final = 10_000
 """The maximum number of old markers that are deleted at a time."""
 
+_ID_GTID: Final = "X'FF'"
+"""In place of a gtid, this marks a row with the id of the database. It sorts after all real gtids."""
+
 _CREATE_MARKER_TABLE: Final = (
     "CREATE TABLE IF NOT EXISTS {} (gtid VARBINARY(16) NOT NULL, bqual VARBINARY(64) NOT NULL, "
     "PRIMARY KEY (gtid, bqual)) ENGINE=InnoDB"
@@ -44,7 +51,13 @@ class MarkerTable:
 
     Old markers are deleted. Gtids sort by time, so the cut-off is a gtid too, called the *horizon*. A missing marker
     proves nothing about a transaction before the horizon. The horizon is therefore stored in the table itself, as the
-    `bqual` of a row whose `gtid` is empty. The condition `gtid > ''` selects the real markers.
+    `bqual` of a row whose `gtid` is empty.
+
+    A missing marker also proves nothing in an unrelated database. So the table has a row with a random id, which
+    replicas inherit, and which each branch carries in its `Evidence`. Processes that start together may each add one.
+
+    Attributes:
+        database_id: The id for new branches, as of the last call of `read_database_id`.
 
     Args:
         qualified_name: The result of `ensure_marker_table`.
@@ -54,6 +67,30 @@ class MarkerTable:
     def __init__(self, qualified_name: str, share_clause: str) -> None:
         self._qualified_name = qualified_name
         self._share_clause = share_clause
+        self.database_id = NO_DATABASE_ID
+
+    def read_database_id(self, session: ServerSession) -> None:
+        """Update `database_id`, and give the database an id if it has none."""
+        if ids := self._database_ids(session):
+            self.database_id = min(ids)
+            return
+        new_id = secrets.token_bytes(DATABASE_ID_SIZE)
+        try:
+            session.execute(f"INSERT INTO {self._qualified_name} VALUES ({_ID_GTID}, X'{new_id.hex()}')")
+        except session.Error as exc:
+            if code_of(exc) != error_codes.READ_ONLY_SESSION:  # such a session prepares no branches
+                raise
+        else:
+            self.database_id = new_id
+
+    def is_any_unrelated(self, session: ServerSession, bquals: Iterable[bytes]) -> bool:
+        """Return True if any of these branches has the id of another database."""
+        wanted = {evidence.database_id for bqual in bquals if (evidence := Evidence.of(bqual))} - {NO_DATABASE_ID}
+        return bool(wanted) and not wanted <= self._database_ids(session)
+
+    def _database_ids(self, session: ServerSession) -> set[bytes]:
+        rows = session.execute(f"SELECT bqual FROM {self._qualified_name} WHERE gtid = {_ID_GTID}")
+        return {bytes(database_id) for (database_id,) in rows}
 
     def insert(self, session: ServerSession, gtid: bytes, bqual: bytes) -> None:
         session.execute(f"INSERT INTO {self._qualified_name} VALUES (X'{gtid.hex()}', X'{bqual.hex()}')")
@@ -69,23 +106,27 @@ class MarkerTable:
             raise ResourceBusy("the branch's connection is still open") from exc
         return row is not None
 
-    def was_committed(self, session: ServerSession, gtid: bytes, bqual: bytes) -> bool | None:
+    def classify(self, session: ServerSession, gtid: bytes, bqual: bytes, commit: bool) -> Finish:
         """
-        Return True if a prepared branch has committed, False if it has rolled back, and None if there is no proof.
+        Determine whether a branch that was prepared has ended as decided.
 
         Raises:
             ResourceBusy: The branch is still open on another connection.
+            UnrelatedServer: The branch should commit, and was prepared in an unrelated database.
         """
         if self.has_marker(session, gtid, bqual):
-            return True
+            return Finish.found(was_committed=True, commit=commit)
+        if commit and self.is_any_unrelated(session, [bqual]):
+            raise UnrelatedServer
         # On the primary, a missing marker means a rollback, unless the marker has been pruned.
         (horizon,) = session.row(f"SELECT MAX(bqual) FROM {self._qualified_name} WHERE gtid = ''")
         may_have_been_pruned = horizon is not None and gtid < horizon
-        return None if may_have_been_pruned else False
+        return Finish.HAZARD if may_have_been_pruned else Finish.found(was_committed=False, commit=commit)
 
     def prune(self, session: ServerSession) -> None:
         """Store a new horizon, `_MARKERS_KEPT_MS` before the newest marker, and then delete markers that precede it."""
-        oldest, newest = session.row(f"SELECT MIN(gtid), MAX(gtid) FROM {MARKER_TABLE} WHERE gtid > ''")
+        markers = f"{MARKER_TABLE} WHERE gtid > '' AND gtid < {_ID_GTID}"
+        oldest, newest = session.row(f"SELECT MIN(gtid), MAX(gtid) FROM {markers}")
         if newest is None:
             return
         horizon_ms = max(0, mint_ms_of(newest) - _MARKERS_KEPT_MS)

@@ -25,11 +25,12 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any, Final
 
 from coordlib.credentials import hides_credentials
 from coordlib.databases.base import check_configure, explain_repeatable_read
+from coordlib.databases.instances import MYSQL_IS_READ_ONLY
 from coordlib.databases.mariadb import drivers, error_codes
 from coordlib.databases.mariadb.branch import (
     Connection,
@@ -39,6 +40,7 @@ from coordlib.databases.mariadb.branch import (
     read_only_error,
 )
 from coordlib.databases.mariadb.drivers import session_of
+from coordlib.databases.mariadb.evidence import NO_DATABASE_ID, Evidence
 from coordlib.databases.mariadb.markers import MarkerTable, ensure_marker_table
 from coordlib.databases.mariadb.servers import ServerKind, kind_of
 from coordlib.databases.mariadb.session import ServerSession, code_of, message_of
@@ -150,12 +152,14 @@ class MariaDB(MariaDBBranchOwner):
                 raise ConfigError(f"{self.name!r} " + ". It also ".join(problems))
         if self._has_markers:
             table_name = ensure_marker_table(session, self.name, database)
-            self._markers = MarkerTable(table_name, self._kind.SHARE)
+            markers = MarkerTable(table_name, self._kind.SHARE)
+            markers.read_database_id(session)
+            self._markers = markers
         self._is_checked = True
 
     def _require_primary(self, session: ServerSession) -> None:
         """Raise `ReadOnlyServer` unless the server is writable at this moment."""
-        (is_read_only,) = session.row("SELECT @@read_only")
+        (is_read_only,) = session.row(f"SELECT {MYSQL_IS_READ_ONLY}")
         if is_read_only:
             raise read_only_error(self.name)
 
@@ -218,6 +222,10 @@ class MariaDB(MariaDBBranchOwner):
         return isolation
 
     # -- branches
+
+    @property
+    def database_id(self) -> bytes:
+        return self._markers.database_id if self._has_markers else NO_DATABASE_ID
 
     def check_isolation(self, level: str) -> None:
         """Accept every isolation level. A subclass raises `ConfigError` for a level at which no branch may begin."""
@@ -288,6 +296,7 @@ class MariaDB(MariaDBBranchOwner):
         self._require_primary(session)
         if self._has_markers:
             self._markers.prune(session)
+            self._markers.read_database_id(session)  # the table may have been emptied, or the address moved
         branches = []
         for xid in self._kind.recover(session):
             if xid.format_id != FORMAT_ID or len(xid.data) != xid.gtrid_size + xid.bqual_size:
@@ -307,7 +316,8 @@ class MariaDB(MariaDBBranchOwner):
 
         Raises:
             ResourceBusy: The branch's connection is still open, or has just closed.
-            ConfigError: The server is read-only. Another attempt is safe, and will use a new connection.
+            ConfigError: The server is read-only, or is unrelated to the one on which the branch was prepared. Another
+                attempt is safe, and will use a new connection.
             Exception: The driver's error if the database cannot be reached.
         """
 
@@ -318,6 +328,18 @@ class MariaDB(MariaDBBranchOwner):
 
         return self._with_connection(finish_on_primary)
 
+    def predates_failover(self, bqual: bytes) -> bool:
+        """Return True if the primary has another `server_id` than the one on which a branch was prepared."""
+        evidence = Evidence.of(bqual)
+        (server_id,) = self._with_connection(lambda connection: session_of(connection).row("SELECT @@server_id"))
+        return evidence is not None and evidence.server_id != server_id
+
+    def is_any_unrelated(self, bquals: Collection[bytes]) -> bool:
+        """Return True if any of these branches has the id of another database's marker table."""
+        if not self._has_markers:
+            return False
+        return self._with_connection(lambda connection: self._markers.is_any_unrelated(session_of(connection), bquals))
+
     @contextlib.contextmanager
     def on_primary(self, session: ServerSession) -> Iterator[None]:
         """
@@ -325,8 +347,8 @@ class MariaDB(MariaDBBranchOwner):
 
         The first check keeps the statement away from a replica, where it would break replication. But a whole
         switchover can happen while the statement is on its way. The branch would then still be prepared on the new
-        primary, and if it counted as finished, recovery would take it for a duplicate request and roll it back. If the
-        server is still writable afterwards, its replica receives the statement, because a switchover makes the primary
+        primary, and if it counted as finished, only an operator could tell it from a duplicate request. If the server
+        is still writable afterwards, its replica receives the statement, because a switchover makes the primary
         read-only before it waits for the replica.
         """
         self._require_primary(session)
@@ -348,8 +370,7 @@ class MariaDB(MariaDBBranchOwner):
             # If the branch has already ended, its marker shows how. Otherwise the marker is locked, which raises
             # `ResourceBusy`, and the branch still has to be finished below.
             with contextlib.suppress(ResourceBusy):
-                was_committed = self._markers.was_committed(session, gtid, bqual)
-                return Finish.found(was_committed, commit)  # compares the outcome with the decision
+                return self._markers.classify(session, gtid, bqual, commit)
         self._check_connection_closed(session, gtid, bqual)
         finish = self.finish_on(session, gtid, bqual, commit)
         if finish is Finish.DONE and self._has_markers:
@@ -387,15 +408,15 @@ class MariaDB(MariaDBBranchOwner):
                 raise
             # The XID is unknown, because the branch has already ended or still belongs to another connection.
             try:
-                return Finish.found(self._outcome_of_unknown_xid(session, gtid, bqual), commit)
+                return self._classify_unknown_xid(session, gtid, bqual, commit)
             finally:
                 with contextlib.suppress(session.Error):
                     session.execute("ROLLBACK")  # without autocommit, reading the marker has begun a transaction
         return Finish.DONE
 
-    def _outcome_of_unknown_xid(self, session: ServerSession, gtid: bytes, bqual: bytes) -> bool | None:
+    def _classify_unknown_xid(self, session: ServerSession, gtid: bytes, bqual: bytes, commit: bool) -> Finish:
         """
-        Return whether a branch whose XID is unknown to `session` was committed, or None if there is no proof.
+        Determine whether a branch whose XID is unknown to `session` has ended as decided.
 
         Raises:
             ResourceBusy: The branch is still open on another connection.
@@ -405,8 +426,8 @@ class MariaDB(MariaDBBranchOwner):
             prepared = self._prune_and_list(self.cluster, session)
             if any(branch.gtid == gtid and branch.bqual == bqual for branch in prepared):
                 raise ResourceBusy("the branch's connection is still open")
-            return None
-        return self._markers.was_committed(session, gtid, bqual)
+            return Finish.HAZARD
+        return self._markers.classify(session, gtid, bqual, commit)
 
     # -- connections
 

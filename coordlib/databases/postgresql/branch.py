@@ -108,7 +108,7 @@ class ServerSettings(NamedTuple):
     """The properties of a PostgreSQL server, which are read once per connection."""
 
     version: int
-    database: str
+    database: DatabaseName
     statement_timeout_ms: int  # 0 if there is none
     system: int  # a hash of the server's system identifier, or `UNKNOWN`
     reveals_timeline: bool  # whether it allows the functions in `WAL_COLUMNS`
@@ -238,7 +238,7 @@ class _Branch(BranchBase[PostgreSQLBranchOwner, Any]):
             if second_route is not None and not second_route.is_verified:
                 location = yield from locate_gen(connection)
                 yield self._call_blocking(partial(second_route.verify, location))
-            self.database = DatabaseName(Dialect.POSTGRESQL, server.database)
+            self.database = server.database
             self._is_behind_pooler = server.is_behind_pooler
             self._system_hash = server.system
             if server.reveals_timeline:

@@ -6,11 +6,12 @@ in its id, the bqual:
 
 * The *transaction number* (xid), which the server assigns at a transaction's first write. `pg_xact_status` reports the
   outcome for that number.
-* The server's system identifier and timeline (see `identity`). Either is `UNKNOWN` if the server refuses to reveal it.
+* The server's system identifier and timeline (see `identity`). Either may be `UNKNOWN`.
 
 The status is proof only if the number still belongs to the same transaction, which may not be so on another server or
 after a failover. With proof, `Finish.found` compares the outcome with the decision. Without it, the result is
-`Finish.UNVERIFIED` if a failover is the reason, and `Finish.HAZARD` otherwise.
+`Finish.UNVERIFIED` if a failover is the reason, and `Finish.HAZARD` otherwise. On an unrelated server, the branch has
+not vanished at all, so its commit fails and is left to a process that reaches the right one.
 """
 
 from __future__ import annotations
@@ -20,12 +21,19 @@ from typing import Final, NamedTuple
 
 from coordlib.databases.base import sqlstate_of
 from coordlib.databases.flows import Flow
+from coordlib.databases.pools import UnrelatedServer
 from coordlib.databases.postgresql.connection import DriverConnection
-from coordlib.databases.postgresql.identity import FUNCTION_REFUSED, UNKNOWN, IdentifiedRow, select_with_identity_gen
+from coordlib.databases.postgresql.identity import (
+    FUNCTION_REFUSED,
+    UNKNOWN,
+    IdentifiedRow,
+    is_stand_in,
+    select_with_identity_gen,
+)
 from coordlib.txn.branches import Finish, ResourceBusy
 from coordlib.txn.gtid import BranchName
 
-__all__ = ["Evidence", "classify_vanished_gen"]
+__all__ = ["Evidence", "classify_vanished_gen", "is_unrelated"]
 
 _EVIDENCE: Final = struct.Struct(">QII")  # the fields of `Evidence`
 _INVALID_PARAMETER_VALUE: Final = "22023"
@@ -57,8 +65,16 @@ class Evidence(NamedTuple):
 
     def predates(self, timeline: int) -> bool:
         """Return True if the branch is known to be from before a failover, given the server's current `timeline`."""
-        are_both_known = self.timeline != UNKNOWN and timeline != UNKNOWN
-        return are_both_known and self.timeline != timeline
+        are_comparable = self.timeline != UNKNOWN and is_stand_in(self.timeline) == is_stand_in(timeline)
+        return are_comparable and self.timeline != timeline
+
+
+def is_unrelated(bqual: bytes, system: int) -> bool:
+    """Return True if a prepared branch is known to be from a server that is unrelated to the one with this `system`."""
+    evidence = Evidence.of(bqual)
+    if evidence is None:
+        return True  # it is from another kind of database
+    return evidence.system != system and UNKNOWN not in (evidence.system, system)
 
 
 def classify_vanished_gen(connection: DriverConnection, bqual: bytes, written_lsn: int, commit: bool) -> Flow[Finish]:
@@ -75,20 +91,21 @@ def classify_vanished_gen(connection: DriverConnection, bqual: bytes, written_ls
 
     Raises:
         ResourceBusy: The server is still working on the transaction.
+        UnrelatedServer: The branch should commit, and was prepared on an unrelated server.
     """
     evidence = Evidence.of(bqual)
-    if evidence is None:
-        return Finish.HAZARD
-    server = yield from _select_status_gen(connection, evidence.xid)
-    if server is None:
-        return Finish.HAZARD
+    server = yield from _select_status_gen(connection, evidence)
+    if commit and is_unrelated(bqual, server.system):
+        raise UnrelatedServer
     (status,) = server.row
+    if evidence is None or not status:
+        return Finish.HAZARD  # the server refuses to report the status, or no longer keeps it
     if server.system != evidence.system:
         return Finish.HAZARD  # this may be a different server, where the number means something else
     has_failed_over = evidence.predates(server.timeline)
 
-    # "aborted" counts only if the system identifier is known, because otherwise this may still be a different server.
-    if status == "aborted" and server.system != UNKNOWN:
+    # "aborted" counts only if the system identifier or the start time shows that this is not a different server.
+    if status == "aborted" and (server.system != UNKNOWN or server.timeline == evidence.timeline):
         if commit and has_failed_over:
             return Finish.UNVERIFIED  # the former primary may have committed it without the standby receiving that
         # This is true even if the number now belongs to another transaction, because ours was then lost.
@@ -102,27 +119,25 @@ def classify_vanished_gen(connection: DriverConnection, bqual: bytes, written_ls
         if not has_replayed_writes:
             return Finish.UNVERIFIED  # the number may belong to another transaction
     elif server.timeline != evidence.timeline:
-        return Finish.HAZARD  # one of the two timelines is unknown, so a failover cannot be ruled out
+        return Finish.HAZARD  # the two timelines are not comparable, so a failover cannot be ruled out
     if status == "in progress":
         raise ResourceBusy(f"transaction {evidence.xid} is still in progress")
-    if status == "committed" and server.timeline != UNKNOWN:
-        return Finish.found(was_committed=True, commit=commit)
-    # Either the server hides its identity, or the transaction is so old that its status is no longer kept.
-    return Finish.HAZARD
+    return Finish.found(was_committed=status == "committed", commit=commit)
 
 
-def _select_status_gen(connection: DriverConnection, xid: int) -> Flow[IdentifiedRow | None]:
-    """Return a row with the status of the transaction `xid`, or None if the server refuses to report it."""
-    try:
-        return (yield from select_with_identity_gen(connection, f"SELECT pg_xact_status('{xid}')"))
-    except connection.error_class as exc:
-        if sqlstate_of(exc).startswith(FUNCTION_REFUSED):
-            return None
-        if sqlstate_of(exc) != _INVALID_PARAMETER_VALUE:
-            raise
-        # "Transaction ID is in the future": the server has lost the transaction in a crash or a restore, which counts
-        # as an abort. This second query only serves to get the server's identity.
-        return (yield from select_with_identity_gen(connection, "SELECT 'aborted'"))
+def _select_status_gen(connection: DriverConnection, evidence: Evidence | None) -> Flow[IdentifiedRow]:
+    """Return a row with the status of the branch's transaction, which is NULL if the server does not report it."""
+    status = "NULL"
+    if evidence is not None:
+        try:
+            return (yield from select_with_identity_gen(connection, f"SELECT pg_xact_status('{evidence.xid}')"))
+        except connection.error_class as exc:
+            if sqlstate_of(exc) == _INVALID_PARAMETER_VALUE:
+                # "Transaction ID is in the future": the server has lost the transaction in a crash or a restore.
+                status = "'aborted'"
+            elif not sqlstate_of(exc).startswith(FUNCTION_REFUSED):
+                raise
+    return (yield from select_with_identity_gen(connection, f"SELECT {status}"))
 
 
 def _inherited_lsn_gen(connection: DriverConnection, timeline: int) -> Flow[int]:

@@ -3,7 +3,8 @@ Finding out which PostgreSQL server has answered a query.
 
 A server's *identity* consists of two values. The *system identifier* is the same for a primary and its standbys, and
 differs between unrelated servers. The *timeline* is a number that increases when a standby is promoted to primary.
-Managed servers may refuse the functions that report them, so either can be `UNKNOWN`.
+Managed servers may refuse the functions that report them. The system identifier is then `UNKNOWN`. For the timeline,
+the time of the server's start is a *stand-in*, so that every restart counts as a failover.
 
 The *WAL* is the server's write-ahead log, and an *LSN* is a position in it.
 """
@@ -15,6 +16,7 @@ from typing import Final, NamedTuple
 
 from coordlib.databases.base import sqlstate_of
 from coordlib.databases.flows import Flow
+from coordlib.databases.instances import POSTGRESQL_INSTANCE
 from coordlib.databases.postgresql.connection import DriverConnection, TransactionStatus
 
 __all__ = [
@@ -23,6 +25,7 @@ __all__ = [
     "UNKNOWN",
     "WAL_COLUMNS",
     "IdentifiedRow",
+    "is_stand_in",
     "parse_lsn",
     "parse_timeline",
     "select_with_identity_gen",
@@ -43,15 +46,17 @@ They are: not supported, syntax error or access denied, not in the required stat
 _TIMELINE: Final = "substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)"
 # Two columns: the timeline in hexadecimal, and the current position in the WAL (its LSN) as a number.
 WAL_COLUMNS: Final = f"{_TIMELINE}, (pg_current_wal_insert_lsn() - '0/0')::text"
-NO_WAL_COLUMNS: Final = "NULL, NULL"  # the substitute for a server that refuses those functions
+# The substitute for a server that refuses those functions. No real timeline is large enough to have this bit.
+_STAND_IN_BIT: Final = 1 << 31
+NO_WAL_COLUMNS: Final = f"to_hex(mod(({POSTGRESQL_INSTANCE} * 1e6)::int8, {_STAND_IN_BIT}) + {_STAND_IN_BIT}), NULL"
 _SYSTEM_IDENTIFIER: Final = "(SELECT system_identifier::text FROM pg_control_system())"
 
 
 class IdentifiedRow(NamedTuple):
-    """A row, and the identity of the server that returned it. Either part of that may be `UNKNOWN`."""
+    """A row, and the identity of the server that returned it."""
 
     row: list[str]
-    system: int  # a hash of the system identifier
+    system: int  # a hash of the system identifier, or `UNKNOWN`
     timeline: int
 
 
@@ -60,7 +65,7 @@ def select_with_identity_gen(connection: DriverConnection, select: str) -> Flow[
     Return the single row of `select`, with as much of the server's identity as it is willing to provide.
 
     The identity is appended to `select` as three more columns. Each time that the server refuses, the query is repeated
-    with NULL in place of more of them. Checking privileges would not be enough, because some providers replace these
+    with substitutes for more of them. Checking privileges would not be enough, because some providers replace these
     functions with ones that raise an error.
 
     This is a generator, so that it works with both blocking and asynchronous drivers. See `flows`.
@@ -79,7 +84,7 @@ def select_with_identity_gen(connection: DriverConnection, select: str) -> Flow[
                 raise
         if needs_savepoint:
             yield from connection.execute("ROLLBACK TO coordlib_identity")
-    else:  # the server has refused both queries, so do without its identity
+    else:  # the server has refused both queries, so do without its system identifier
         (row,) = yield from connection.execute(f"{select}, NULL, {NO_WAL_COLUMNS}")
     if needs_savepoint:
         yield from connection.execute("RELEASE coordlib_identity")
@@ -88,8 +93,12 @@ def select_with_identity_gen(connection: DriverConnection, select: str) -> Flow[
 
 
 def parse_timeline(column: str) -> int:
-    """Convert the first of the `WAL_COLUMNS` to a number, which is `UNKNOWN` for NULL."""
-    return int(column, 16) if column else UNKNOWN
+    """Convert the first of the `WAL_COLUMNS` to a number."""
+    return int(column, 16)
+
+
+def is_stand_in(timeline: int) -> bool:
+    return timeline >= _STAND_IN_BIT
 
 
 def parse_lsn(column: str) -> int:

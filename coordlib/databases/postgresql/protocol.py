@@ -22,13 +22,14 @@ from __future__ import annotations
 import re
 from abc import abstractmethod
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, Final, Self, TypeVar
 from weakref import WeakKeyDictionary
 
 from coordlib.databases.base import error_of, sqlstate_of
 from coordlib.databases.flows import Flow, Rows
+from coordlib.databases.instances import POSTGRESQL_INSTANCE
 from coordlib.databases.pools import ANSWER_S, CONNECTIONS_MAX, ReadOnlyServer
 from coordlib.databases.postgresql.branch import (
     NOT_IN_PREREQUISITE_STATE,
@@ -37,18 +38,21 @@ from coordlib.databases.postgresql.branch import (
     ServerSettings,
 )
 from coordlib.databases.postgresql.connection import DriverConnection, TransactionStatus
-from coordlib.databases.postgresql.evidence import Evidence, classify_vanished_gen
+from coordlib.databases.postgresql.evidence import Evidence, classify_vanished_gen, is_unrelated
 from coordlib.databases.postgresql.identity import (
     UNKNOWN,
     IdentifiedRow,
+    is_stand_in,
     select_with_identity_gen,
 )
 from coordlib.databases.postgresql.second_route import SecondRoute, locate_gen
 from coordlib.databases.watchdog import watching
 from coordlib.errors import ConfigError, UsageError
+from coordlib.sql.statements import Dialect
 from coordlib.txn.aborts import text_of_error
 from coordlib.txn.branches import Finish, PreparedBranch, ResourceBusy
 from coordlib.txn.gtid import FORMAT_ID, parse_postgresql_gid, postgresql_gid
+from coordlib.txn.orms import DatabaseName
 
 __all__ = ["PostgreSQLBase"]
 
@@ -82,7 +86,7 @@ Such an error has no SQLSTATE and no exception class of its own.
 
 _SELECT_SERVER_SETTINGS: Final = (
     "SELECT current_setting('server_version_num'), current_setting('fsync'), pg_is_in_recovery()::text, "
-    "current_database()::text, pg_backend_pid()::text, "
+    f"current_database()::text, {POSTGRESQL_INSTANCE}::text, pg_backend_pid()::text, "
     "(extract(epoch FROM current_setting('statement_timeout')::interval) * 1000)::int::text"
 )
 # Three columns: a statement that switches to the role that owns the prepared transaction with the gid %s, a statement
@@ -227,7 +231,7 @@ class PostgreSQLBase(PostgreSQLBranchOwner):
         if (known := self._settings_by_connection.get(connection.driver)) is not None:
             return known
         identified = yield from select_with_identity_gen(connection, _SELECT_SERVER_SETTINGS)
-        version, fsync, is_standby, database, backend_pid, statement_timeout_ms = identified.row
+        version, fsync, is_standby, database, instance, backend_pid, statement_timeout_ms = identified.row
         if int(version) < _VERSION_MIN:
             raise ConfigError(f"{self.name!r} is PostgreSQL {int(version) // 10000}: 13 or later is needed")
         if is_standby == "true":
@@ -244,10 +248,10 @@ class PostgreSQLBase(PostgreSQLBranchOwner):
         is_behind_pooler = connection.backend_pid != int(backend_pid)
         server = ServerSettings(
             version=int(version),
-            database=database,
+            database=DatabaseName(Dialect.POSTGRESQL, database, instance),
             statement_timeout_ms=int(statement_timeout_ms),
             system=identified.system,
-            reveals_timeline=identified.timeline != UNKNOWN,
+            reveals_timeline=not is_stand_in(identified.timeline),
             is_behind_pooler=is_behind_pooler,
             allows_prepared_statements=not is_behind_pooler or self._keeps_prepared_statements,
         )
@@ -289,6 +293,7 @@ class PostgreSQLBase(PostgreSQLBranchOwner):
 
         Raises:
             ResourceBusy: Another session is finishing it.
+            ConfigError: The server is a standby, or is unrelated to the one on which the branch was prepared.
             Exception: The driver's error if the database cannot be reached, or if this role may not finish the branch.
         """
         gid = postgresql_gid(self.cluster, branch.gtid, branch.bqual)
@@ -333,6 +338,19 @@ class PostgreSQLBase(PostgreSQLBranchOwner):
         if all(branch.bqual != bqual for branch in branches):
             return None
         return (yield from select_with_identity_gen(connection, "SELECT NULL"))
+
+    def is_any_unrelated(self, bquals: Collection[bytes]) -> bool:
+        """Return True if any of these branches has the system identifier of another server."""
+
+        def compare_gen(connection: DriverConnection) -> Flow[bool]:
+            known = yield from self.server_settings_gen(connection)
+            if not any(is_unrelated(bqual, known.system) for bqual in bquals):
+                return False
+            # A pooler may have moved the connection since its settings were read.
+            server = yield from select_with_identity_gen(connection, "SELECT NULL")
+            return any(is_unrelated(bqual, server.system) for bqual in bquals)
+
+        return self.run_outside_branch(compare_gen)
 
     # -- connections
 

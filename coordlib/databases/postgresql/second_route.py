@@ -22,6 +22,7 @@ from enum import Enum, auto
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from coordlib.databases.flows import Flow
+from coordlib.databases.instances import POSTGRESQL_INSTANCE
 from coordlib.databases.postgresql.connection import DriverConnection
 from coordlib.errors import ConfigError
 from coordlib.txn.aborts import text_of_error
@@ -33,9 +34,7 @@ log = logging.getLogger("coordlib")
 
 T = TypeVar("T")
 
-_SELECT_LOCATION: Final = (
-    "SELECT current_database()::text, session_user::text, extract(epoch FROM pg_postmaster_start_time())::text"
-)
+_SELECT_LOCATION: Final = f"SELECT current_database()::text, session_user::text, {POSTGRESQL_INSTANCE}::text"
 
 
 class Location(NamedTuple):
@@ -43,9 +42,7 @@ class Location(NamedTuple):
 
     database: str
     role: str
-    # The time of the server's start, to the microsecond. Unlike the system identifier, this tells a server from its
-    # standbys and copies, and it needs no privilege.
-    server: str
+    server: str  # its instance, which unlike the system identifier tells a server from its standbys and copies
 
 
 def locate_gen(connection: DriverConnection) -> Flow[Location]:

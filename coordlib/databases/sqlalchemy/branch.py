@@ -80,7 +80,7 @@ class SQLAlchemyBranch(OrmBranch[EngineResource[Any]]):
         return self._branch
 
     def has_committed_writes(self, database: DatabaseName) -> bool:
-        if self._branch is None or self._branch.database != database:
+        if self._branch is None or not database.stands_for(self._branch.database):
             return False
         return self.connection.has_committed_changes and self._branch.had_written
 
