@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import sqlite3
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Final
 
@@ -118,6 +118,10 @@ class SQLite(ResourceBase[sqlite3.Connection]):
         This can only be called if a different database has been registered under the same name.
         """
         raise UsageError(f"{self.name!r} is a SQLite database, and has no prepared branches")
+
+    def is_any_unrelated(self, bquals: Collection[bytes]) -> bool:
+        """Return True if there are any branches, because only another database can have prepared them."""
+        return bool(bquals)
 
     def _connect(self) -> SQLiteConnection:
         try:

@@ -66,6 +66,7 @@ __all__ = [
     "bqual_text",
     "cluster_tag",
     "cluster_tag_in",
+    "evidence_in",
     "gtrid_of",
     "is_local_id",
     "join_gtid",
@@ -253,6 +254,12 @@ def with_evidence(bqual: bytes, evidence: bytes) -> bytes:
     if evidence:
         flags |= EVIDENCE
     return bqual[:_FLAGS_AT] + bytes([flags]) + bqual[_HEAD_END:] + evidence
+
+
+def evidence_in(bqual: bytes) -> bytes:
+    """Return the evidence at the end of `bqual`, which may be empty. Its size shows the kind of database."""
+    name = BranchName.unpack(bqual)
+    return b"" if name is None else name.evidence
 
 
 def _to_base32(data: bytes) -> str:

@@ -7,11 +7,12 @@ The servers have no identifier that a primary shares with its replicas, so the m
 from __future__ import annotations
 
 import struct
+from collections.abc import Container
 from typing import Final, NamedTuple
 
-from coordlib.txn.gtid import BranchName
+from coordlib.txn.gtid import evidence_in
 
-__all__ = ["DATABASE_ID_SIZE", "NO_DATABASE_ID", "Evidence"]
+__all__ = ["DATABASE_ID_SIZE", "NO_DATABASE_ID", "Evidence", "is_unrelated"]
 
 DATABASE_ID_SIZE: Final = 8
 NO_DATABASE_ID: Final = bytes(DATABASE_ID_SIZE)
@@ -29,10 +30,16 @@ class Evidence(NamedTuple):
     @classmethod
     def of(cls, bqual: bytes) -> Evidence | None:
         """Return the evidence that is stored in `bqual`, or None if it has none."""
-        name = BranchName.unpack(bqual)
-        if name is None or len(name.evidence) != _EVIDENCE.size:
-            return None
-        return cls(*_EVIDENCE.unpack(name.evidence))
+        packed = evidence_in(bqual)
+        return cls(*_EVIDENCE.unpack(packed)) if len(packed) == _EVIDENCE.size else None
 
     def pack(self) -> bytes:
         return _EVIDENCE.pack(*self)
+
+
+def is_unrelated(bqual: bytes, database_ids: Container[bytes]) -> bool:
+    """Return True if a prepared branch is known to be from another database than the one that has these ids."""
+    evidence = Evidence.of(bqual)
+    if evidence is None:
+        return bool(evidence_in(bqual))  # that of another kind of database
+    return evidence.database_id != NO_DATABASE_ID and evidence.database_id not in database_ids

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from coordlib.databases.mariadb import error_codes
-from coordlib.databases.mariadb.evidence import DATABASE_ID_SIZE, NO_DATABASE_ID, Evidence
+from coordlib.databases.mariadb.evidence import DATABASE_ID_SIZE, NO_DATABASE_ID, is_unrelated
 from coordlib.databases.mariadb.servers import account_of
 from coordlib.databases.mariadb.session import ServerSession, code_of, message_of
 from coordlib.databases.pools import UnrelatedServer
@@ -84,9 +84,9 @@ class MarkerTable:
             self.database_id = new_id
 
     def is_any_unrelated(self, session: ServerSession, bquals: Iterable[bytes]) -> bool:
-        """Return True if any of these branches has the id of another database."""
-        wanted = {evidence.database_id for bqual in bquals if (evidence := Evidence.of(bqual))} - {NO_DATABASE_ID}
-        return bool(wanted) and not wanted <= self._database_ids(session)
+        """Return True if any of these branches is known to be from another database."""
+        ids = self._database_ids(session)
+        return any(is_unrelated(bqual, ids) for bqual in bquals)
 
     def _database_ids(self, session: ServerSession) -> set[bytes]:
         rows = session.execute(f"SELECT bqual FROM {self._qualified_name} WHERE gtid = {_ID_GTID}")

@@ -335,7 +335,7 @@ class MariaDB(MariaDBBranchOwner):
         return evidence is not None and evidence.server_id != server_id
 
     def is_any_unrelated(self, bquals: Collection[bytes]) -> bool:
-        """Return True if any of these branches has the id of another database's marker table."""
+        """Return True if any of these branches is known to be from an unrelated database."""
         if not self._has_markers:
             return False
         return self._with_connection(lambda connection: self._markers.is_any_unrelated(session_of(connection), bquals))

@@ -31,7 +31,7 @@ from coordlib.databases.postgresql.identity import (
     select_with_identity_gen,
 )
 from coordlib.txn.branches import Finish, ResourceBusy
-from coordlib.txn.gtid import BranchName
+from coordlib.txn.gtid import evidence_in
 
 __all__ = ["Evidence", "classify_vanished_gen", "is_unrelated"]
 
@@ -55,10 +55,8 @@ class Evidence(NamedTuple):
     @classmethod
     def of(cls, bqual: bytes) -> Evidence | None:
         """Return the evidence that is stored in `bqual`, or None if it has none."""
-        name = BranchName.unpack(bqual)
-        if name is None or len(name.evidence) != _EVIDENCE.size:
-            return None
-        return cls(*_EVIDENCE.unpack(name.evidence))
+        packed = evidence_in(bqual)
+        return cls(*_EVIDENCE.unpack(packed)) if len(packed) == _EVIDENCE.size else None
 
     def pack(self) -> bytes:
         return _EVIDENCE.pack(*self)
@@ -73,7 +71,7 @@ def is_unrelated(bqual: bytes, system: int) -> bool:
     """Return True if a prepared branch is known to be from a server that is unrelated to the one with this `system`."""
     evidence = Evidence.of(bqual)
     if evidence is None:
-        return True  # it is from another kind of database
+        return bool(evidence_in(bqual))  # that of another kind of database
     return evidence.system != system and UNKNOWN not in (evidence.system, system)
 
 

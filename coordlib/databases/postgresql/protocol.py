@@ -340,7 +340,7 @@ class PostgreSQLBase(PostgreSQLBranchOwner):
         return (yield from select_with_identity_gen(connection, "SELECT NULL"))
 
     def is_any_unrelated(self, bquals: Collection[bytes]) -> bool:
-        """Return True if any of these branches has the system identifier of another server."""
+        """Return True if any of these branches is known to be from an unrelated server."""
 
         def compare_gen(connection: DriverConnection) -> Flow[bool]:
             known = yield from self.server_settings_gen(connection)

@@ -499,6 +499,7 @@ def test_old_markers_are_pruned(maria: Maria) -> None:
         sql(branch.connection, INSERT, gtid.hex())
         branch.prepare()
         branch.commit()
+    bqual = branch.bqual  # with its evidence
     assert orders.finish(PreparedBranch(old, bqual, ""), True) is Finish.ALREADY
     for _ in range(2):
         assert orders.prepared() == []

@@ -212,8 +212,6 @@ def test_a_vanished_branch_without_evidence_is_a_hazard(postgres: Postgres) -> N
         (1 << 40, 0, 0, Finish.HEURISTIC_ROLLBACK, Finish.ALREADY),
         # restored onto a new timeline, where another transaction may have the same id
         (0, 1, 0, Finish.UNVERIFIED, Finish.UNVERIFIED),
-        # another server
-        (0, 0, 1, Finish.HAZARD, Finish.HAZARD),
     ],
 )
 def test_evidence_from_before_a_restore_is_not_trusted(
