@@ -32,6 +32,7 @@ from weakref import WeakKeyDictionary
 
 from coordlib.databases.base import sqlstate_of, unwrap
 from coordlib.databases.instances import MYSQL_INSTANCE, MYSQL_IS_READ_ONLY, POSTGRESQL_INSTANCE
+from coordlib.databases.postgresql.writes import HAS_FOREIGN_WRITES
 from coordlib.databases.view_batches import running_batch
 from coordlib.errors import RefusalReason, UsageError
 from coordlib.patches.thread_pools import PoolJob, Submitter, running_job
@@ -205,7 +206,7 @@ class OutsideConnection(NamedTuple):
     def _has_written(self) -> bool:
         with closing(self.dbapi_connection.cursor()) as cursor:
             try:
-                cursor.execute("SELECT 1 WHERE txid_current_if_assigned() IS NOT NULL")
+                cursor.execute(f"SELECT 1 WHERE txid_current_if_assigned() IS NOT NULL OR {HAS_FOREIGN_WRITES}")
             except Exception as error:
                 if sqlstate_of(error) != _IN_FAILED_TRANSACTION:
                     raise

@@ -7,8 +7,6 @@ A request *joins* a distributed transaction if its caller names one in the heade
 
 from __future__ import annotations
 
-import signal
-import sys
 from collections.abc import Callable
 from functools import partial, wraps
 from importlib import import_module
@@ -203,9 +201,8 @@ class TransactionMiddleware:
         if "rest_framework" in settings.INSTALLED_APPS:
             import_module("rest_framework.views")  # Django would leave that to the first request
         prepare_callee()
-        if not _is_gunicorn_master():
-            # This call starts the cluster object, so that a dead worker's branches are recovered without delay.
-            self._cluster.is_ready()
+        # This call starts the cluster object, so that a dead worker's branches are recovered without delay.
+        self._cluster.is_ready()
 
     def __call__(self, request: Any) -> Any:
         """Serve a request. Joined or not, it runs in a `LockingBlock`, which applies `COORDLIB_LOCKED_TABLES`."""
@@ -251,11 +248,6 @@ class TransactionMiddleware:
             response = response_for_exception(request, error)
         response[VOTE_HEADER] = transaction.vote
         return response
-
-
-def _is_gunicorn_master() -> bool:
-    """Return True if gunicorn is preloading the application. A worker installs its signal handlers before it loads."""
-    return "gunicorn.arbiter" in sys.modules and not callable(signal.getsignal(signal.SIGUSR1))
 
 
 def _guard_body(response: Any, body: ResponseBody) -> None:

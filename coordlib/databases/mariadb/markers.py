@@ -74,7 +74,8 @@ class MarkerTable:
         if ids := self._database_ids(session):
             self.database_id = min(ids)
             return
-        new_id = secrets.token_bytes(DATABASE_ID_SIZE)
+        # If the table has been emptied, running branches already have the former id.
+        new_id = secrets.token_bytes(DATABASE_ID_SIZE) if self.database_id == NO_DATABASE_ID else self.database_id
         try:
             session.execute(f"INSERT INTO {self._qualified_name} VALUES ({_ID_GTID}, X'{new_id.hex()}')")
         except session.Error as exc:

@@ -255,23 +255,11 @@ def hide_function(db: Postgres, function: str) -> None:
 
 @pytest.mark.parametrize("driver", DRIVERS)
 @pytest.mark.parametrize("take_away", [forbid_function, hide_function])
-@pytest.mark.parametrize(
-    ("function", "after_rollback"),
-    [
-        ("pg_current_wal_lsn", Finish.HEURISTIC_ROLLBACK),
-        ("pg_walfile_name", Finish.HEURISTIC_ROLLBACK),
-        ("pg_control_system", Finish.HAZARD),
-        ("pg_xact_status", Finish.HAZARD),
-    ],
-)
-def test_a_server_without_a_diagnostic_function_commits_but_reports_more_hazards(
-    managed_server: PostgreSQLServer,
-    driver: str,
-    take_away: Callable[[Postgres, str], None],
-    function: str,
-    after_rollback: Finish,
+@pytest.mark.parametrize("function", ["pg_current_wal_lsn", "pg_walfile_name", "pg_control_system", "pg_xact_status"])
+def test_a_server_without_a_diagnostic_function_commits_and_proves_that_if_it_reports_the_status(
+    managed_server: PostgreSQLServer, driver: str, take_away: Callable[[Postgres, str], None], function: str
 ) -> None:
-    """`after_rollback` is what an attempt to commit reports about a branch that has already been rolled back."""
+    has_proof = function != "pg_xact_status"
     connect = partial(DRIVERS[driver].connect, managed_server.dsn(user="shop"))
     with closing(Postgres(managed_server)) as db, closing(connect()) as connection:
         take_away(db, function)
@@ -288,9 +276,26 @@ def test_a_server_without_a_diagnostic_function_commits_but_reports_more_hazards
 
         committed = leave_prepared("a")
         assert adapter.finish(committed, commit=True) is Finish.DONE
-        assert adapter.finish(committed, commit=True) is Finish.HAZARD
+        assert adapter.finish(committed, commit=True) is (Finish.ALREADY if has_proof else Finish.HAZARD)
 
         rolled_back = leave_prepared("b")
         assert adapter.finish(rolled_back, commit=False) is Finish.DONE
-        assert adapter.finish(rolled_back, commit=True) is after_rollback
+        assert adapter.finish(rolled_back, commit=True) is (Finish.HEURISTIC_ROLLBACK if has_proof else Finish.HAZARD)
         assert db.rows() == ["a"]
+
+
+def test_a_restart_counts_as_a_failover_if_the_server_hides_its_timeline() -> None:
+    with running(lambda: PostgreSQLServer(fsync="off")) as server, closing(Postgres(server)) as db:
+        sql(db.observer, "CREATE ROLE shop LOGIN; GRANT ALL ON item TO shop")
+        sql(db.observer, "REVOKE EXECUTE ON FUNCTION pg_walfile_name, pg_control_system FROM PUBLIC")
+        adapter = adapter_for(db, "psycopg", partial(DRIVERS["psycopg"].connect, server.dsn(user="shop")))
+        branch = db.written("a", adapter)
+        branch.prepare()
+        (found,) = adapter.prepared()
+        assert not adapter.predates_failover(found.bqual)
+        db.restart()
+        assert adapter.predates_failover(found.bqual)
+        assert not adapter.is_any_unrelated([found.bqual])
+        assert adapter.finish(found, commit=True) is Finish.DONE
+        assert adapter.finish(found, commit=True) is Finish.UNVERIFIED
+        branch.connection.close()

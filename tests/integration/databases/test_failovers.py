@@ -16,7 +16,7 @@ from sqlalchemy import NullPool, create_engine, text
 
 from coordlib import Cluster
 from coordlib.api.transactions.coordinator import Coordinator
-from coordlib.databases import Finish, PostgreSQL, PreparedBranch, SQLAlchemy
+from coordlib.databases import Finish, MySQL, PostgreSQL, PreparedBranch, SQLAlchemy
 from coordlib.testing.databases import PostgreSQLServer
 from tests.support.command_line import CommandLine, Members
 from tests.support.database_servers import running
@@ -34,7 +34,7 @@ def replicated() -> Iterator[ReplicatedPostgreSQL]:
         yield servers
 
 
-def fail_over(replicated: ReplicatedPostgreSQL) -> None:
+def fail_over(replicated: Replicated[Any]) -> None:
     replicated.promote()
     replicated.publish()
 
@@ -73,6 +73,27 @@ def test_a_vanished_branch_counts_as_committed_only_if_the_standby_had_it(replic
         write_past_the_lost_branch()
         fail_over(replicated)
         assert resource.finish(lost, True) is Finish.UNVERIFIED
+
+
+@pytest.mark.slow
+def test_a_promoted_mysql_replica_is_related_to_its_primary_and_knows_of_the_failover() -> None:
+    with ExitStack() as stack:
+        servers = ReplicatedMySQL(stack)
+        servers.ask("CREATE TABLE item (name varchar(99) PRIMARY KEY)")
+        servers.add_standby(is_synchronous=False)
+        servers.publish()
+        resource = stack.enter_context(closing(opened(MySQL("stock", is_durable=False, **servers.options))))
+        branch = resource.begin(*branch_arguments(resource))
+        sql(branch.connection, INSERT, "a")
+        branch.prepare()
+        servers.catch_up()
+        servers.lag()
+        branch.commit()
+        fail_over(servers)
+        (found,) = resource.prepared()
+        assert resource.predates_failover(found.bqual)
+        assert not resource.is_any_unrelated([found.bqual])
+        assert resource.finish(found, True) is Finish.DONE
 
 
 class Callee:

@@ -20,6 +20,7 @@ from sqlalchemy.exc import OperationalError
 from coordlib import Cluster
 from coordlib.api.consumers.tables import DatabaseView
 from coordlib.cli.app import main
+from coordlib.databases.instances import MYSQL_IS_READ_ONLY
 from coordlib.databases.mariadb.markers import MARKER_TABLE
 from coordlib.databases.mariadb.resource import MariaDB
 from coordlib.databases.mariadb.session import ServerSession
@@ -892,3 +893,17 @@ def test_a_connection_that_does_not_decode_text_is_refused(maria: Maria) -> None
 def test_other_drivers_are_refused() -> None:
     with pytest.raises(FlavourError, match="including the asynchronous ones"):
         opened(MariaDB("stock", connect=object)).prepared()
+
+
+@pytest.mark.parametrize(
+    ("read_only", "innodb_read_only", "expected"),
+    [("0", 0, 0), ("1", 0, 1), ("0", 1, 1), ("'OFF'", 0, 0), ("'ON'", 0, 1), ("'NO_LOCK_NO_ADMIN'", 0, 1)],
+)
+def test_every_form_of_read_only_is_understood(
+    maria: Maria, read_only: str, innodb_read_only: int, expected: int
+) -> None:
+    """MariaDB 12 reports a word, and a reader of Aurora sets only `innodb_read_only`."""
+    condition = MYSQL_IS_READ_ONLY.replace("@@read_only", read_only).replace(
+        "@@innodb_read_only", str(innodb_read_only)
+    )
+    assert sql(maria.observer, f"SELECT {condition}") == [(expected,)]

@@ -1,4 +1,4 @@
-"""A replica cannot be read once the application believes that it has committed a write."""
+"""Neither a replica nor a second engine can be read once the application believes that it has committed a write."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from coordlib.sql.statements import Dialect
 from coordlib.testing.databases import DatabaseServer, MariaDBServer
 from tests.support import services
 from tests.support.database_servers import running
-from tests.support.databases import Maria, Postgres, sql
+from tests.support.databases import AnyDatabase, Maria, Postgres, sql
 from tests.support.replication import ReplicatedPostgreSQL
 
 pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
@@ -75,6 +75,20 @@ def test_a_replica_is_refused_after_a_commit(
         with pytest.raises(TransactionRefused, match=ADVICE):
             run(replica)
     assert postgres.rows() == []
+
+
+@pytest.mark.parametrize("db", ["postgres", "maria", "mysql"], indirect=True)
+def test_a_second_engine_for_the_same_database_is_refused_after_a_commit(
+    cluster: coordlib.Cluster, db: AnyDatabase, engine_for: Any
+) -> None:
+    writer, reader = (engine_for(db.url, **db.engine_options) for _ in range(2))
+    db.register(cluster, SQLAlchemy("orders", writer, is_durable=False))
+    with pytest.raises(TransactionAborted, match=ADVICE), cluster.transaction():
+        run(reader)
+        run(writer, WRITE)
+        with pytest.raises(TransactionRefused, match=ADVICE):
+            run(reader)
+    assert db.rows() == []
 
 
 def test_a_job_cannot_read_the_replica_either(cluster: coordlib.Cluster, primary: Engine, replica: Engine) -> None:
@@ -167,7 +181,7 @@ def test_a_set_can_precede_the_choice_of_an_isolation_level_but_cannot_hide_a_re
 def test_a_server_that_only_speaks_the_protocol_of_mysql_stays_readable(
     cluster: coordlib.Cluster, primary: Engine, db: Maria, engine_for: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(outside._SELECT_IF_REPLICA, Dialect.MARIADB, "SELECT @@unknown_to_this_server")
+    monkeypatch.setitem(outside._SELECT_DATABASE, Dialect.MARIADB, "SELECT @@unknown_to_this_server")
     with cluster.transaction():
         run(primary, WRITE)
         run(engine_for(db.url, **db.engine_options))
@@ -217,6 +231,13 @@ def test_a_django_callee_cannot_read_a_replica_after_a_commit(cluster: coordlib.
     }
     with pytest.raises(TransactionAborted, match=ADVICE), cluster.transaction():
         services.call(cluster, view)
+
+
+@pytest.mark.usefixtures("router")
+def test_a_django_callee_cannot_read_a_second_alias_of_its_database_after_a_commit(cluster: coordlib.Cluster) -> None:
+    connections.settings["replica"] = connections.settings["default"]
+    with pytest.raises(TransactionAborted, match=ADVICE), cluster.transaction():
+        services.call(cluster, lambda _: (write(), read()))
 
 
 @only_postgresql

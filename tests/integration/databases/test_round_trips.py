@@ -24,7 +24,7 @@ from tests.support.databases import INSERT, AnyDatabase, sql
 from tests.support.engines import save
 
 POSTGRESQL = 5  # BEGIN, the statement, the query for the evidence, PREPARE and COMMIT PREPARED
-MARIADB = 10
+MARIADB = 12
 DRIVER_OVERHEAD = 2  # psycopg2 and asyncpg send BEGIN separately, and need a ROLLBACK after PREPARE
 
 
