@@ -279,7 +279,7 @@ def _recover_branch_gen(
     is_unlisted = is_callee and outcome.status is TxStatus.COMMITTED and not outcome.includes(branch.bqual)
     should_commit = outcome.decision_by_hand if is_unlisted else outcome.is_committed
     if should_commit is None:  # neither the log nor an operator says how the branch must end
-        has_failed_over = yield from _check_for_failover_gen(resource, branch, outcome, recovery)
+        has_failed_over = yield from _check_for_failover_gen(resource, branch, recovery)
         if outcome.status is TxStatus.UNKNOWN:  # the log has dropped the record
             return _TOO_OLD
         if has_failed_over:
@@ -308,13 +308,14 @@ def _name_if_callee(branch: PreparedBranch) -> BranchName | None:
     return name if name is not None and name.execution else None  # only a callee numbers its executions
 
 
-def _check_for_failover_gen(
-    resource: Recoverable, branch: PreparedBranch, outcome: LoggedOutcome, recovery: Recovery
-) -> OpGen[bool]:
+def _check_for_failover_gen(resource: Recoverable, branch: PreparedBranch, recovery: Recovery) -> OpGen[bool]:
     """Return True if the database has failed over since `branch` was prepared, and record that for the operators."""
     has_failed_over: bool = yield Do(partial(resource.predates_failover, branch.bqual))
-    if has_failed_over and outcome.note != IN_DOUBT:
-        yield from record_note_gen(branch.gtid, branch.bqual, IN_DOUBT, recovery)
+    if has_failed_over:
+        # Ask again, so as not to overwrite a decision that an operator has made during the pause.
+        latest = yield from outcome_gen(branch.gtid, branch.bqual, recovery)
+        if latest.note != IN_DOUBT and latest.decision_by_hand is None:
+            yield from record_note_gen(branch.gtid, branch.bqual, IN_DOUBT, recovery)
     return has_failed_over
 
 

@@ -8,7 +8,7 @@ The test checks the following after each failover:
 
 * With a synchronous standby, no order is half applied, and nothing is reported.
 * With an asynchronous one, which is cut off shortly before the primary dies, the database loses commits. However,
-  recovery never rolls back a committed order's branch that has survived. MySQL is known to fail this check.
+  recovery never rolls back a committed order's branch that has survived.
 * Every branch is finished or reported, and `coordlib tx resolve` finishes those that are reported as in doubt.
 * No row exists without its order, and every driver can commit again.
 

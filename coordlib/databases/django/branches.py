@@ -139,7 +139,7 @@ class DjangoBranch(OrmBranch[AliasResource]):
 
     def has_committed_writes(self, database: DatabaseName) -> bool:
         changes = self.commits.changes
-        if self._branch is None or self._branch.database != database or not changes:
+        if self._branch is None or not database.stands_for(self._branch.database) or not changes:
             return False
         # Only the server knows whether a stored function has written, and only the connection's thread may ask it.
         return Impact.WRITES in changes or threading.current_thread() is not self._thread or self.has_written()

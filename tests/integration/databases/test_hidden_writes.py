@@ -7,11 +7,13 @@ from collections.abc import Callable
 import pytest
 from django.core.handlers.base import BaseHandler
 from django.db import connection
+from sqlalchemy import create_engine, text
 
 import coordlib
 from coordlib.databases import Django
 from coordlib.txn.branches import BranchFailed, Vote
 from tests.support.databases import Postgres, sql
+from tests.support.engines import Application
 from tests.support.postgresql_adapters import ADAPTERS, transactions_through
 from tests.support.programs import until
 
@@ -106,12 +108,28 @@ def test_a_foreign_write_under_atomic_requests_is_not_committed_early(
     assert postgres.rows() == []
 
 
+@pytest.mark.parametrize("app", ["psycopg"], indirect=True)
+def test_a_session_does_not_silently_lose_the_foreign_write_of_a_function(app: Application) -> None:
+    with pytest.raises(coordlib.CoordError, match="uncommitted changes"), app.committing():
+        app.session().execute(text("SELECT far.add()"))
+    assert app.db.rows() == []
+
+
+@pytest.mark.parametrize("app", ["psycopg"], indirect=True)
+def test_an_unregistered_engine_cannot_commit_an_unseen_foreign_write(app: Application) -> None:
+    other = create_engine(app.url)
+    app.db.stack.callback(other.dispose)
+    with other.connect() as outside, app.refusing("not registered"), outside.begin():
+        sql(outside.connection.dbapi_connection, WRITE)
+    assert app.db.rows() == []
+
+
 @only_postgresql
 def test_a_notification_is_not_sent_before_the_decision(postgres: Postgres, transact: Transact) -> None:
     received: list[str] = []
     postgres.observer.add_notify_handler(lambda notification: received.append(notification.payload))
     sql(postgres.observer, "LISTEN news")
-    for statement in ("NOTIFY news, 'early'", "SELECT pg_notify('news', 'early')"):
+    for statement in ("NOTIFY news, 'early'", "SELECT pg_notify('news', 'early')", "DO $$ BEGIN NOTIFY news; END $$"):
         with pytest.raises(coordlib.TransactionAborted, match="NOTIFY"):
             transact(statement, is_two_phase=True)
     transact("SELECT 'notify'", is_two_phase=True)
