@@ -18,7 +18,7 @@ from coordlib.databases.base import AdapterBranch, Phase
 from coordlib.databases.instances import MYSQL_INSTANCE, MYSQL_IS_READ_ONLY
 from coordlib.databases.mariadb import error_codes
 from coordlib.databases.mariadb.drivers import session_of
-from coordlib.databases.mariadb.evidence import Evidence
+from coordlib.databases.mariadb.evidence import XaEvidence
 from coordlib.databases.mariadb.killer import Killer
 from coordlib.databases.mariadb.servers import ServerKind
 from coordlib.databases.mariadb.session import ServerSession, code_of
@@ -151,7 +151,7 @@ class MariaDBBranch(AdapterBranch[MariaDBBranchOwner, Connection]):
             f"@@innodb_lock_wait_timeout, @@lock_wait_timeout, @@{kind.STATEMENT_TIMEOUT}, @@wait_timeout"
         )
         self.database = DatabaseName(Dialect.MARIADB, database, instance)
-        self.bqual = with_evidence(self.bqual, Evidence(self.resource.database_id, server_id).pack())
+        self.bqual = with_evidence(self.bqual, XaEvidence(self.resource.database_id, server_id).pack())
         self._xid = self.resource.xid(self.gtid, self.bqual)
         self._connection_lock = connection_lock_name(self.gtid, self.bqual)
         if is_read_only and self._give_back is not None:

@@ -12,23 +12,23 @@ from typing import Final, NamedTuple
 
 from coordlib.txn.gtid import evidence_in
 
-__all__ = ["DATABASE_ID_SIZE", "NO_DATABASE_ID", "Evidence", "is_unrelated"]
+__all__ = ["DATABASE_ID_SIZE", "NO_DATABASE_ID", "XaEvidence", "is_unrelated"]
 
 DATABASE_ID_SIZE: Final = 8
 NO_DATABASE_ID: Final = bytes(DATABASE_ID_SIZE)
 """Stands for the id of a database without a marker table. It is stored, so it must not change."""
 
-_EVIDENCE: Final = struct.Struct(f">{DATABASE_ID_SIZE}sI")  # the fields of `Evidence`
+_EVIDENCE: Final = struct.Struct(f">{DATABASE_ID_SIZE}sI")  # the fields of `XaEvidence`
 
 
-class Evidence(NamedTuple):
+class XaEvidence(NamedTuple):
     """The part of a bqual that identifies the database and the server."""
 
     database_id: bytes  # the same on a primary and its replicas, and different in an unrelated database
     server_id: int  # the server's own setting, which has to differ between a primary and its replicas
 
     @classmethod
-    def of(cls, bqual: bytes) -> Evidence | None:
+    def of(cls, bqual: bytes) -> XaEvidence | None:
         """Return the evidence that is stored in `bqual`, or None if it has none."""
         packed = evidence_in(bqual)
         return cls(*_EVIDENCE.unpack(packed)) if len(packed) == _EVIDENCE.size else None
@@ -39,7 +39,7 @@ class Evidence(NamedTuple):
 
 def is_unrelated(bqual: bytes, database_ids: Container[bytes]) -> bool:
     """Return True if a prepared branch is known to be from another database than the one that has these ids."""
-    evidence = Evidence.of(bqual)
+    evidence = XaEvidence.of(bqual)
     if evidence is None:
         return bool(evidence_in(bqual))  # that of another kind of database
     return evidence.database_id != NO_DATABASE_ID and evidence.database_id not in database_ids

@@ -54,7 +54,7 @@ class MarkerTable:
     `bqual` of a row whose `gtid` is empty.
 
     A missing marker also proves nothing in an unrelated database. So the table has a row with a random id, which
-    replicas inherit, and which each branch carries in its `Evidence`. Processes that start together may each add one.
+    replicas inherit, and which each branch carries in its `XaEvidence`. Processes that start together may each add one.
 
     Attributes:
         database_id: The id for new branches, as of the last call of `read_database_id`.

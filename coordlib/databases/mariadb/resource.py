@@ -40,7 +40,7 @@ from coordlib.databases.mariadb.branch import (
     read_only_error,
 )
 from coordlib.databases.mariadb.drivers import session_of
-from coordlib.databases.mariadb.evidence import NO_DATABASE_ID, Evidence
+from coordlib.databases.mariadb.evidence import NO_DATABASE_ID, XaEvidence
 from coordlib.databases.mariadb.markers import MarkerTable, ensure_marker_table
 from coordlib.databases.mariadb.servers import ServerKind, kind_of
 from coordlib.databases.mariadb.session import ServerSession, code_of, message_of
@@ -330,7 +330,7 @@ class MariaDB(MariaDBBranchOwner):
 
     def predates_failover(self, bqual: bytes) -> bool:
         """Return True if the primary has another `server_id` than the one on which a branch was prepared."""
-        evidence = Evidence.of(bqual)
+        evidence = XaEvidence.of(bqual)
         (server_id,) = self._with_connection(lambda connection: session_of(connection).row("SELECT @@server_id"))
         return evidence is not None and evidence.server_id != server_id
 
