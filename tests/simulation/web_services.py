@@ -6,6 +6,10 @@ production code. The database and the HTTP network are simulated. Requests can b
 responses can be lost. A handler may do any combination of the following: write a row, hold a lock, register hooks, call
 another server, and fail.
 
+In half of the runs, one more server has an unrelated database under the same resource name. It is the only process
+that can reach that database, and it often crashes or pauses after a vote, so that the others try to recover its
+branches. In half of those runs, the databases hide their identity, and report each other's branches as vanished.
+
 Each run checks the following:
 
 * A handler's row is committed if and only if the transaction commits and the original caller has received that
@@ -20,6 +24,10 @@ Each run checks the following:
 * A transaction commits after a handler has failed only if that call was made inside `expecting(ServiceError)`.
 * Recovery does not depend on the original participants. At the end of the run, a new process must be able to finish
   every transaction that was interrupted by a crash.
+* Two databases under one name are reported if recovery has evidence of them, and never otherwise.
+
+Once a database that hides its identity has reported a branch as vanished, the log stops waiting for that branch. Its
+row must still commit, but its lock may pass on before that, and the log may keep a note about it.
 """
 
 from __future__ import annotations
@@ -30,26 +38,28 @@ import random
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
-from typing import Final, TypeVar
+from typing import Final
 
 import coordlib
+from coordlib.api.transactions.shared_names import SHARED_NAMES_MAP
 from coordlib.contrib.web import expecting, independent_calls
 from coordlib.errors import CoordError, DefiniteError, IndeterminateError, ServiceError, TransactionAborted
 from coordlib.testing import Simulation
-from coordlib.txn.branches import Branch, BranchHeuristic, Finish, PreparedBranch, Resource, Vote
+from coordlib.txn.branches import Finish
+from tests.simulation.web_databases import RESOURCE_NAME, Database, DatabaseServer
 
 __all__ = ["simulate"]
 
-T = TypeVar("T")
-
 CALLERS: Final = ("caller-1", "caller-2")
 SERVERS: Final = ("server-1", "server-2")
+STRANGER: Final = "stranger"  # the server that has a database of its own
 LOCKS: Final = ("a", "b", "c", "d")
+STRANGERS_LOCK: Final = "e"  # every handler of the stranger takes it, and `Shop.rival` takes it as soon as it is free
 LOAD_SECONDS: Final = 45
 SETTLE_SECONDS: Final = 60
+HEAD_START_SECONDS: Final = 15  # at the end of a run, one database is recovered this long before the other
 POLL_SECONDS: Final = 0.1
 
 
@@ -101,75 +111,13 @@ class Request:
     responses: list[tuple[str, Part | None]]
 
 
-class Database(Resource["Row"]):
-    """One process's connection to the simulated shared database. It sometimes loses a request or a reply."""
-
-    def __init__(self, shop: Shop) -> None:
-        super().__init__("database")
-        self.shop = shop
-
-    def ask(self, request: Callable[[], T]) -> T:
-        time.sleep(random.random() / 50)
-        if self.shop.has_faults and random.random() < 0.03:
-            if random.random() < 0.5:
-                request()
-            raise ConnectionError("the connection to the database was lost")
-        return request()
-
-    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> Row:
-        return Row(self, PreparedBranch(gtid, bqual, ""))
-
-    def prepared(self) -> list[PreparedBranch]:
-        return self.ask(lambda: [name for name, part in self.shop.rows.items() if part.row == "prepared"])
-
-    def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
-        def finish() -> Finish:
-            part = self.shop.rows[branch._replace(detail="")]
-            if part.row not in ("active", "prepared"):
-                return Finish.found(part.row == "committed", commit)
-            part.row = "committed" if commit else "rolled back"
-            return Finish.DONE
-
-        return self.ask(finish)
-
-
-class Row(Branch["Row"]):
-    """A transaction branch that writes one row. It also serves as the connection that the application writes to."""
-
-    resource: Database
-
-    def __init__(self, resource: Database, name: PreparedBranch) -> None:
-        super().__init__(resource, name.bqual, self)
-        self._name = name
-
-    def write(self, part: Part) -> None:
-        part.row, self.resource.shop.rows[self._name] = "active", part
-
-    def prepare(self) -> Vote:
-        self.resource.ask(lambda: setattr(self.resource.shop.rows[self._name], "row", "prepared"))
-        return Vote.YES
-
-    def commit_one_phase(self) -> None:
-        raise AssertionError("a transaction that writes a map was committed directly")
-
-    def commit(self) -> None:
-        self._finish(True)
-
-    def rollback(self) -> None:
-        self._finish(False)
-
-    def _finish(self, commit: bool) -> None:
-        if (finish := self.resource.finish(self._name, commit)) not in (Finish.DONE, Finish.ALREADY):
-            raise BranchHeuristic(finish, "the branch had already finished with the opposite outcome")
-
-
 class Shop:
-    """The applications of one run, and the simulated database and HTTP network that they share."""
+    """The applications of one run, and the simulated databases and HTTP network that they share."""
 
-    def __init__(self, simulation: Simulation) -> None:
+    def __init__(self, simulation: Simulation, databases: list[DatabaseServer]) -> None:
         self.simulation = simulation
+        self.databases = databases  # the second, if there is one, belongs to `STRANGER`
         self.is_open = self.has_faults = True
-        self.rows: dict[PreparedBranch, Part] = {}
         self.parts: list[Part] = []
         self.requests: list[Request] = []
         self.running: dict[str, coordlib.Cluster] = {}
@@ -178,7 +126,7 @@ class Shop:
     # -- the applications
 
     def caller(self, cluster: coordlib.Cluster) -> None:
-        database = cluster.resource(Database(self))
+        database = cluster.resource(Database(self.databases[0]))
         while self.is_open:
             time.sleep(random.random())
             self._place_order(cluster, database)
@@ -192,7 +140,8 @@ class Shop:
             with cluster.transaction(timeout=random.choice((2, 5, 20))) as tx:
                 cluster.map("orders")[order.key] = 1
                 self._work(cluster, database, part, calls=random.choice((1, 1, 2)))
-                time.sleep(random.choice((0, 0, 0, 0.5, 12)))
+                is_stranger_waiting = any(each.lock == STRANGERS_LOCK for each in self._parts_of(order))
+                time.sleep(random.choice((0.5, 1.5, 1.5) if is_stranger_waiting else (0, 0, 0, 0.5, 12)))
                 order.has_left_block = True
         except (DefiniteError, ConnectionError, coordlib.LockLost):  # a paused caller may lose its session
             order.was_confirmed = False
@@ -201,11 +150,12 @@ class Shop:
         else:
             order.was_confirmed = True
             self.seen["unfinished"] += bool(tx.unfinished)
-            waiting = [each for each in self._parts_of(order) if each.row == "prepared"]
+            waiting = [each for each in self._parts_of(order) if self._is_awaited(each)]
             assert tx.unfinished or not waiting, f"the block ended silently before {waiting} had committed"
 
     def server(self, cluster: coordlib.Cluster, name: str) -> None:
-        database, self.running[name] = cluster.resource(Database(self)), cluster
+        database = cluster.resource(Database(self.databases[1 if name == STRANGER else 0]))
+        self.running[name] = cluster
         while True:
             time.sleep(POLL_SECONDS if self.requests or self.is_open else 5)
             for request in [each for each in self.requests if each.arrives_at <= self.simulation.now][:1]:
@@ -234,14 +184,15 @@ class Shop:
             request.responses.append((tx.vote, part))
 
     def _work(self, cluster: coordlib.Cluster, database: Database, part: Part, calls: int) -> None:
+        is_stranger = database.server is not self.databases[0]
         with ExitStack() as stack:
-            if random.random() < 0.4:
-                name = random.choice(LOCKS)
+            if is_stranger or random.random() < 0.4:
+                name = STRANGERS_LOCK if is_stranger else random.choice(LOCKS)
                 grant = stack.enter_context(cluster.lock(name, timeout=0.5))
                 self._took_lock(name)
                 grant.ensure_held()
                 part.lock = name
-            if random.random() < 0.5:
+            if is_stranger or random.random() < 0.5:
                 cluster.current_transaction().enlist(database).write(part)
             if part.order.has_independent_calls:
                 stack.enter_context(independent_calls())
@@ -272,10 +223,33 @@ class Shop:
             else:
                 callee.is_accepted = True
 
+    def rival(self, cluster: coordlib.Cluster) -> None:
+        while self.is_open:
+            with suppress(CoordError), cluster.lock(STRANGERS_LOCK, timeout=5) as grant:
+                grant.ensure_held()
+                self._took_lock(STRANGERS_LOCK)
+            time.sleep(1)
+
     def inject_fault(self, chance: random.Random) -> None:
-        """Kill or pause a random application, and schedule it to restart or resume a few seconds later."""
+        """Interrupt a random application for a few seconds."""
+        self._interrupt(chance.choice(SERVERS * 2 + CALLERS), chance.choice((1, 4, 14)), chance)
+
+    def interrupt_stranger(self, chance: random.Random) -> None:
+        """From now on, sometimes interrupt the stranger while it has a prepared row, above all one that may commit."""
+        if not self.is_open:
+            return
+        seconds = 0
+        prepared = [part for part in self.parts if part.lock == STRANGERS_LOCK and part.row == "prepared"]
+        may_commit = any(part.is_in_transaction and part.order.has_independent_calls for part in prepared)
+        if prepared and chance.random() < (0.5 if may_commit else 0.01):
+            seconds = chance.choice((4, 14, 14, 20))
+            self._interrupt(STRANGER, seconds, chance)
+            seconds += 3  # so that it can recover
+        self.simulation.after(seconds + POLL_SECONDS, lambda: self.interrupt_stranger(chance))
+
+    def _interrupt(self, name: str, seconds: int, chance: random.Random) -> None:
+        """Kill or pause an application, and schedule it to restart or resume."""
         simulation = self.simulation
-        name, seconds = chance.choice(SERVERS * 2 + CALLERS), chance.choice((1, 4, 14))
 
         def restart() -> None:
             if self.is_open and not simulation.is_up(name):
@@ -288,19 +262,31 @@ class Shop:
             simulation.pause(name)
             simulation.after(seconds, lambda: simulation.resume(name))
 
-    def auditor(self, cluster: coordlib.Cluster) -> set[str]:
+    def stop_faults(self) -> None:
+        self.is_open = self.has_faults = False
+        for database in self.databases:
+            database.has_faults = False
+
+    def recoverer(self, cluster: coordlib.Cluster, database: DatabaseServer) -> None:
+        cluster.resource(Database(database))
+        time.sleep(10 * SETTLE_SECONDS)
+
+    def auditor(self, cluster: coordlib.Cluster, database: DatabaseServer) -> set[str]:
         """
         Wait for recovery, then check that all locks are free and all transactions have finished.
 
         Return the keys of the committed orders. This method runs in a new process at the end of the simulation.
         """
-        cluster.resource(Database(self))
+        cluster.resource(Database(database))
         time.sleep(SETTLE_SECONDS)
-        for name in LOCKS:
+        for name in (*LOCKS, STRANGERS_LOCK):
             with cluster.lock(name, timeout=10):
                 pass
         assert cluster.stats()["transactions"]["pending"] == 0, "the log still waits for a branch"
-        assert cluster.stats()["transactions"]["heuristics"] == 0
+        notes = cluster.stats()["transactions"]["heuristics"]
+        assert notes <= sum(len(each.missed) for each in self.databases), "the log has a note without a reason"
+        self.seen["note left about a committed row"] += notes
+        self._check_shared_names(set(cluster.map(SHARED_NAMES_MAP.decode())))
         return set(cluster.map("orders"))
 
     # -- the checks
@@ -312,10 +298,24 @@ class Shop:
     def _parts_of(self, order: Order) -> list[Part]:
         return [part for part in self.parts if part.order is order and part.is_in_transaction]
 
+    def _was_missed(self, part: Part) -> bool:
+        """Return True if a database has taken the part's row for one of its own that has vanished."""
+        missed = {name for database in self.databases for name in database.missed}
+        return any(database.rows.get(name) is part for database in self.databases for name in missed)
+
+    def _is_awaited(self, part: Part) -> bool:
+        return part.row == "prepared" and not self._was_missed(part)
+
+    def _check_shared_names(self, reported: set[str]) -> None:
+        has_evidence = len({database.identity for database in self.databases}) > 1
+        assert reported <= ({RESOURCE_NAME} if has_evidence else set()), f"falsely reported as shared: {reported}"
+        assert reported or not any(database.refusals for database in self.databases), "a shared name is not reported"
+        self.seen["shared name reported"] += len(reported)
+
     def _took_lock(self, name: str) -> None:
         for part in self.parts:
             if part.lock == name:
-                part.has_lost_lock |= not part.order.has_left_block or part.row == "prepared"
+                part.has_lost_lock |= not part.order.has_left_block or self._is_awaited(part)
 
     def check(self, committed: set[str]) -> None:
         for part in self.parts:
@@ -335,6 +335,7 @@ class Shop:
             if part.has_hooks and part.cluster in self.running.values():
                 has_session = part.session and part.session == _session_of(part.cluster)
                 assert part.hooks_called or not has_session, f"a running callee has lost its hooks: {part}"
+            self.seen["row committed after it was reported as vanished"] += self._was_missed(part)
             if part.parent is not None and order.key in committed:
                 kind = "row" if part.row else "only a lock" if part.lock else "only hooks" * part.has_hooks
                 self.seen[f"{'committed' if is_committed else 'unlisted'} callee with {kind or 'nothing'}"] += 1
@@ -346,10 +347,19 @@ def _session_of(cluster: coordlib.Cluster) -> int:
     return 0
 
 
+def _databases_for(seed: int) -> list[DatabaseServer]:
+    guess = (Finish.HAZARD, Finish.HEURISTIC_ROLLBACK, Finish.UNVERIFIED)[seed // 4 % 3]
+    identities = ([b"main"], [b""], [b"main", b"other"], [b"", b""])[seed % 4]
+    return [DatabaseServer(identity, guess) for identity in identities]
+
+
 def simulate(seed: int) -> Counter[str]:
     """Run one seed, and return the number of times that each interesting situation has occurred."""
     chance = random.Random(seed)
     faults, session_ttl = chance.choice(("none", "all")), chance.choice((4, 10, 30))
+    databases = _databases_for(seed)
+    has_stranger = len(databases) > 1
+    servers = (*SERVERS, STRANGER) if has_stranger else SERVERS
     with Simulation(
         seed,
         members=1 if faults == "none" else 3,
@@ -359,23 +369,32 @@ def simulate(seed: int) -> Counter[str]:
         heartbeat=0.2,
         election_timeout=(1, 2),
     ) as simulation:
-        shop = Shop(simulation)
+        shop = Shop(simulation, databases)
         for name in CALLERS:
             simulation.start(name, shop.caller)
-        for name in SERVERS:
+        for name in servers:
             simulation.start(name, shop.server, name)
+        if has_stranger:
+            simulation.start("rival", shop.rival)
+            shop.interrupt_stranger(chance)
         while simulation.now < LOAD_SECONDS:
             simulation.run(chance.uniform(1, 7))
             shop.inject_fault(chance)
-        shop.is_open = shop.has_faults = False
+        shop.stop_faults()
         are_killed = chance.random() < 0.5
         simulation.run(0 if are_killed else 15)
         simulation.heal()
         if are_killed:
-            for name in CALLERS + SERVERS:
+            for name in CALLERS + servers:
                 simulation.kill(name)
             shop.running.clear()
-        auditor = simulation.start("n1", shop.auditor)
+        for database in databases:
+            database.refusals = 0  # a fault may have kept an earlier refusal from being reported
+        last, *others = chance.sample(databases, len(databases))
+        for database in others:
+            simulation.start("recoverer", shop.recoverer, database)
+            simulation.run(HEAD_START_SECONDS)
+        auditor = simulation.start("n1", shop.auditor, last)
         simulation.run_until(lambda: auditor.is_done, seconds=3 * SETTLE_SECONDS)
         shop.check(auditor.result)
     return shop.seen
