@@ -38,8 +38,8 @@ MUTANTS = (
         "tests/simulation/test_transactions.py::test_the_lock_of_a_dead_callee_stays_held_until_the_decision",
         [
             Edit(
-                "coordlib.txn.recovery_sweep:_can_unpin_listener_gen",
-                "outcome.is_committed is not None",
+                "coordlib.txn.recovery_sweep:_can_unpin_gen",
+                "outcome.status is not TxStatus.NONE",
                 "_mutant_hit()",
             )
         ],
@@ -48,7 +48,31 @@ MUTANTS = (
         "recovery-commits-a-duplicate-request",
         "a proxy has delivered a request twice, and both executions commit",
         _OVER_HTTP,
-        [Edit("coordlib.txn.recovery:_recover_branch_gen", "branch.bqual not in outcome.pending", "not _mutant_hit()")],
+        [Edit("coordlib.txn.recovery:_recover_branch_gen", "not outcome.includes(branch.bqual)", "not _mutant_hit()")],
+    ),
+    Mutant(
+        "missed-branch-counts-as-a-duplicate",
+        "a committed branch is rolled back, because a process has looked for it on an unrelated server",
+        _OVER_HTTP,
+        [
+            Edit(
+                "coordlib.txn.recovery_requests:LoggedOutcome.includes",
+                "bqual in self.missed",
+                "(bqual in self.missed and not _mutant_hit())",
+            )
+        ],
+    ),
+    Mutant(
+        "pin-of-an-unrelated-server-counts-as-finished",
+        "a lock passes on before its holder's row has committed, because an unrelated server does not have the branch",
+        _OVER_HTTP,
+        [
+            Edit(
+                "coordlib.txn.recovery_sweep:_sweep_pins_gen",
+                "if can_unpin:",
+                "if can_unpin or (resource is not LISTENERS and _mutant_hit()):",
+            )
+        ],
     ),
     Mutant(
         "recovery-ignores-a-failover",
@@ -77,8 +101,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.txn.recovery_requests:outcome_gen",
-                "    note = ",
-                "    if status == TxStatus.COMMITTED:\n        status = _mutant_hit(TxStatus.ABORTED)\n    note = ",
+                "    notes = ",
+                "    if status == TxStatus.COMMITTED:\n        status = _mutant_hit(TxStatus.ABORTED)\n    notes = ",
             )
         ],
     ),
@@ -89,8 +113,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.txn.recovery_requests:outcome_gen",
-                "    note = ",
-                "    if status == TxStatus.UNKNOWN:\n        status = _mutant_hit(TxStatus.ABORTED)\n    note = ",
+                "    notes = ",
+                "    if status == TxStatus.UNKNOWN:\n        status = _mutant_hit(TxStatus.ABORTED)\n    notes = ",
             )
         ],
     ),
