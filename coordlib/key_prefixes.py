@@ -14,7 +14,10 @@ from __future__ import annotations
 import re
 from typing import Final
 
-__all__ = ["name_in", "prefix_of", "split_key"]
+__all__ = ["TEXT_KEY", "name_in", "prefix_of", "split_key"]
+
+TEXT_KEY: Final = b"\x03"
+"""The first byte of an encoded key that is a text."""
 
 _KEY: Final = re.compile(r".([0-9]{1,9}):(.*)", re.S)  # the type byte, the length, and "<name>/<item>"
 

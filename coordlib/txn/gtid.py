@@ -64,6 +64,7 @@ __all__ = [
     "BranchName",
     "GtidMinter",
     "bqual_text",
+    "callee_name_in",
     "cluster_tag",
     "cluster_tag_in",
     "evidence_in",
@@ -254,6 +255,12 @@ def with_evidence(bqual: bytes, evidence: bytes) -> bytes:
     if evidence:
         flags |= EVIDENCE
     return bqual[:_FLAGS_AT] + bytes([flags]) + bqual[_HEAD_END:] + evidence
+
+
+def callee_name_in(bqual: bytes) -> BranchName | None:
+    """Return the fields of `bqual` if it names the branch of a callee, and None otherwise."""
+    name = BranchName.unpack(bqual)
+    return name if name is not None and name.execution else None  # only a callee numbers its executions
 
 
 def evidence_in(bqual: bytes) -> bytes:

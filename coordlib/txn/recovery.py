@@ -13,8 +13,8 @@ There are three ways to take over from the initiator:
 Recovery never guesses an outcome; it always asks the log (see `recovery_requests`). It has no clock and no schedule of
 its own: `api.transactions.agent` decides when each of the three runs.
 
-Invariant: a branch that the log has committed is never rolled back. The log forgets it only on proof of its commit, and
-otherwise keeps it pending, or keeps a note by which it is recognised if it turns up.
+Invariant: a branch that the log has committed is never rolled back as a duplicate. A process that knows itself to be on
+an unrelated server leaves it pending. One that merely cannot find it leaves a record, in case the branch turns up.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from coordlib.operations.request import Do, OpGen, Pause
 from coordlib.txn.branches import Finish, PreparedBranch, Recoverable
 from coordlib.txn.commit_context import Unfinished
 from coordlib.txn.exports import Callee
-from coordlib.txn.gtid import BranchName, text_of
+from coordlib.txn.gtid import callee_name_in, text_of
 from coordlib.txn.journal_resource import JournalResource
 from coordlib.txn.participants import Participant, finish_all_gen
 from coordlib.txn.recovery_requests import (
@@ -251,7 +251,7 @@ def _outcome_of_branch_gen(
     Args:
         deadline_ms: The transaction's deadline, if it is known. A journal and a callee's branch supply their own.
     """
-    callee_name = _name_if_callee(branch)
+    callee_name = callee_name_in(branch.bqual)
     if isinstance(resource, JournalResource):
         deadline_ms = yield Do(partial(resource.deadline_ms, branch.gtid, branch.bqual))
     elif callee_name is not None:
@@ -275,7 +275,7 @@ def _recover_branch_gen(
     If the database has failed over, the two cannot be told apart. The branch is then reported, and waits for an
     operator.
     """
-    is_callee = _name_if_callee(branch) is not None
+    is_callee = callee_name_in(branch.bqual) is not None
     is_unlisted = is_callee and outcome.status is TxStatus.COMMITTED and not outcome.includes(branch.bqual)
     should_commit = outcome.decision_by_hand if is_unlisted else outcome.is_committed
     if should_commit is None:  # neither the log nor an operator says how the branch must end
@@ -301,11 +301,6 @@ def _recover_branch_gen(
         yield from remove_note_gen(branch.gtid, branch.bqual, recovery)  # it was a false alarm
     yield from report_finish_gen(branch, finish, recovery, counter="recovered")
     return None
-
-
-def _name_if_callee(branch: PreparedBranch) -> BranchName | None:
-    name = BranchName.unpack(branch.bqual)
-    return name if name is not None and name.execution else None  # only a callee numbers its executions
 
 
 def _check_for_failover_gen(resource: Recoverable, branch: PreparedBranch, recovery: Recovery) -> OpGen[bool]:

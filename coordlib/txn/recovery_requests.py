@@ -10,16 +10,22 @@ reaches the log first determines the outcome.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple, Protocol
 
+from coordlib import cbor
+from coordlib.errors import QuotaExceeded
+from coordlib.key_prefixes import TEXT_KEY
 from coordlib.machine import commands
+from coordlib.machine.map_replies import ScanPage
+from coordlib.machine.maps import Maps
 from coordlib.machine.transaction_replies import HeuristicNote, HeuristicRow, TxClock, TxReport, TxStatus, TxVerdict
 from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import AllShards, OpGen, Request
 from coordlib.txn.branches import Finish, PreparedBranch
 from coordlib.txn.exports import Listener
-from coordlib.txn.gtid import mint_ms_of
+from coordlib.txn.gtid import mint_ms_of, text_of
 from coordlib.txn.outcomes import ALL_CLOCKS, ALL_HIGHEST, ALL_OUTCOMES
 from coordlib.wire.messages import RequestKind
 
@@ -35,6 +41,7 @@ __all__ = [
     "process_name_of",
     "record_heuristic_gen",
     "record_note_gen",
+    "record_swept_gen",
     "remove_note_gen",
     "report_finish_gen",
     "request_gen",
@@ -54,6 +61,10 @@ _NOT_FOUND: Final = (Finish.HAZARD.value, Finish.UNVERIFIED.value, Finish.HEURIS
 IN_DOUBT: Final = "in-doubt"
 """The note for a branch that is still prepared after a failover, and waits for an operator's decision."""
 
+_SWEPT_MAP: Final = b"coordlib.swept"
+"""A map on shard 0, with a key "<gtid><bqual>" in hexadecimal for each call of `record_swept_gen`."""
+
+_SWEPT_KEPT_MS: Final = 7 * 24 * 3600 * 1000  # longer than the log keeps the record of a commit
 
 _SESSION_PREFIX: Final = "session "
 
@@ -105,18 +116,19 @@ class LoggedOutcome(NamedTuple):
     The log keeps a *note* about a branch that did not end as decided, that waits for an operator, or that an operator
     has decided. Any note takes its branch off the list of pending branches.
 
-    All fields come from a single query, because the log may drop the record of a finished transaction at any time.
+    `status` and `pending` come from a single query, because the log may drop a finished transaction at any time.
     """
 
     status: TxStatus
     pending: frozenset[bytes] = frozenset()  # the bquals of a committed transaction's unfinished branches
     note: str = ""  # the log's note about the branch: `IN_DOUBT`, the value of a `Finish`, or "" if there is none
-    missed: frozenset[bytes] = frozenset()  # see `is_missed`; for these branches, `note` is ""
-    decided_by_hand: frozenset[bytes] = frozenset()
+    # The branches that a process has taken off that list without finding them. Its note does not appear in `note`.
+    missed: frozenset[bytes] = frozenset()
+    decided_by_hand: Mapping[bytes, bool] = {}  # by bqual, whether an operator has decided to commit
 
     def includes(self, bqual: bytes) -> bool:
-        """Return True if the branch is part of a commit, and is not known to have carried that out."""
-        return bqual in self.pending or bqual in self.missed
+        """Return True if the branch is part of the commit, in case it is still prepared."""
+        return self.decided_by_hand.get(bqual, bqual in self.pending or bqual in self.missed)
 
     @property
     def decision_by_hand(self) -> bool | None:
@@ -172,13 +184,12 @@ def outcome_gen(
             # DECIDE has reached the log first. Ask again, because the reply to RESOLVE omits the pending branches.
             return (yield from outcome_gen(gtid, bqual, recovery, deadline_ms=deadline_ms))
     notes = {note.bqual: note.outcome for note in report.notes if not is_missed(note)}
-    return LoggedOutcome(
-        TxStatus(status),
-        pending=frozenset(branch.bqual for branch in report.pending),
-        note=notes.get(bqual, ""),
-        missed=frozenset(note.bqual for note in report.notes if is_missed(note)),
-        decided_by_hand=frozenset(noted for noted, note in notes.items() if note in _DECIDED_BY_HAND),
-    )
+    pending = frozenset(branch.bqual for branch in report.pending)
+    missed = {note.bqual for note in report.notes if is_missed(note)}
+    if status == TxStatus.COMMITTED and bqual and bqual not in pending:
+        missed |= yield from _list_swept_gen(gtid, recovery)
+    by_hand = {noted: _DECIDED_BY_HAND[note] for noted, note in notes.items() if note in _DECIDED_BY_HAND}
+    return LoggedOutcome(TxStatus(status), pending, notes.get(bqual, ""), frozenset(missed - notes.keys()), by_hand)
 
 
 def is_missed(note: HeuristicNote | HeuristicRow) -> bool:
@@ -263,6 +274,30 @@ def report_finish_gen(branch: PreparedBranch, finish: Finish, recovery: Recovery
         recovery.forget([(branch.gtid, branch.bqual)])
     else:
         yield from record_heuristic_gen(branch.gtid, branch.bqual, finish, recovery)
+
+
+def record_swept_gen(gtid: bytes, bqual: bytes, recovery: Recovery) -> OpGen[None]:
+    """
+    Record that a sweep is about to take a branch off the log's list, although it has not found the branch.
+
+    The sweep may be wrong, because a server that was cloned from the same image even offers proof. If the branch turns
+    up, this record shows that it is no duplicate. Unlike a note, the record raises no alarm, and is never displaced.
+    """
+    key = _swept_key(gtid) + bqual.hex().encode()
+    body = Maps.put_expiring.encode(_SWEPT_MAP, key, cbor.encode(True), _SWEPT_KEPT_MS, False)
+    with suppress(QuotaExceeded):  # a full cluster must still be able to release the transaction's locks
+        yield from request_gen(RequestKind.COMMAND, body, recovery, to=0)
+
+
+def _list_swept_gen(gtid: bytes, recovery: Recovery) -> OpGen[set[bytes]]:
+    prefix = _swept_key(gtid)
+    body = Maps.scan.encode(_SWEPT_MAP, prefix, prefix + b"\xff", is_keys_only=True)
+    fields = yield from request_gen(RequestKind.QUERY, body, recovery, to=0)
+    return {bytes.fromhex(key.removeprefix(prefix).decode()) for key in ScanPage(*fields).flat}
+
+
+def _swept_key(gtid: bytes) -> bytes:
+    return TEXT_KEY + text_of(gtid).encode()
 
 
 def record_heuristic_gen(gtid: bytes, bqual: bytes, finish: Finish, recovery: Recovery) -> OpGen[None]:

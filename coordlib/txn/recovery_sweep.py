@@ -27,7 +27,7 @@ from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import Do, OpGen
 from coordlib.txn.branches import Finish, PreparedBranch, Recoverable
 from coordlib.txn.exports import LISTENERS
-from coordlib.txn.gtid import BranchName
+from coordlib.txn.gtid import callee_name_in
 from coordlib.txn.journal_resource import JournalResource
 from coordlib.txn.outcomes import ALL_JOINED, ALL_LISTED
 from coordlib.txn.recovery_requests import (
@@ -35,6 +35,7 @@ from coordlib.txn.recovery_requests import (
     is_listening_gen,
     is_process_running_gen,
     outcome_gen,
+    record_swept_gen,
     report_finish_gen,
     request_gen,
 )
@@ -134,12 +135,14 @@ def _sweep_branch_gen(swept: _SweptBranch, process_name: str, recovery: Recovery
     except Exception:
         recovery.count("retries")  # it stays pending, and the next sweep tries again
         return recovery.clock() - began_ms >= HANG_MS
-    if finish is Finish.UNVERIFIED and was_prepared_elsewhere:
+    if finish not in (Finish.DONE, Finish.ALREADY) and was_prepared_elsewhere:
         is_running = yield from is_process_running_gen(swept.prepared_by, recovery)
         if is_running:
-            # The branch has vanished in a failover, and this process cannot prove that it committed. The process that
-            # prepared it may have proof, so leave the branch to that process's own sweep.
+            # This process may have looked on the wrong server, or lack proof after a failover. The process that
+            # prepared the branch knows better, so leave it to that process's own sweep.
             return False
+    if finish is not Finish.DONE and swept.resource is not LISTENERS and callee_name_in(swept.bqual) is not None:
+        yield from record_swept_gen(swept.gtid, swept.bqual, recovery)
     yield from report_finish_gen(branch, finish, recovery, counter="swept")
     return False
 
@@ -211,7 +214,7 @@ def _can_unpin_gen(gtid: bytes, bqual: bytes, recovery: Recovery) -> OpGen[bool]
     Until then, it means nothing that this process cannot find the branch, which may be a `Listener` or be on another
     server. Its locks must not pass to another holder, and a report would also take it off the list of a commit.
     """
-    name = BranchName.unpack(bqual)
-    deadline_ms = name.deadline_ms if name is not None and name.execution else None
+    name = callee_name_in(bqual)
+    deadline_ms = None if name is None else name.deadline_ms
     outcome = yield from outcome_gen(gtid, bqual, recovery, deadline_ms=deadline_ms)
     return outcome.status is not TxStatus.NONE and bqual not in outcome.pending

@@ -61,6 +61,7 @@ from coordlib.txn.recovery_requests import (
     is_listening_gen,
     outcome_gen,
     record_heuristic_gen,
+    remove_note_gen,
 )
 from coordlib.txn.service import (
     CallReport,
@@ -647,7 +648,9 @@ class ServiceBranches:
             branch.participants = [each for each in branch.participants if _must_wait_for(each, branch, outcome)]
 
         if branch.decision is True or outcome.is_committed is True:
-            yield from self._apply_decision_and_report_gen(branch, commit=True)
+            finished = yield from self._apply_decision_and_report_gen(branch, commit=True)
+            for bqual in sorted(outcome.missed.intersection(finished)):
+                yield from remove_note_gen(branch.gtid, bqual, self._recovery)  # it was a false alarm
         elif branch.is_abort_requested:
             # ABORT arrived while the branch was busy, and may not be sent again. A caller's death also sets this flag,
             # but only on an ACTIVE branch, and `_prepare_gen` clears it. So here it always comes from the initiator.
@@ -658,14 +661,15 @@ class ServiceBranches:
             yield from self._apply_decision_and_report_gen(branch, commit=False)
         # Otherwise the outcome is still unknown, and the branch asks again later.
 
-    def _apply_decision_and_report_gen(self, branch: ServiceBranch, commit: bool) -> OpGen[None]:
-        """Commit or roll back, and report the result to the log, because no initiator is waiting to do that."""
+    def _apply_decision_and_report_gen(self, branch: ServiceBranch, commit: bool) -> OpGen[list[bytes]]:
+        """Commit or roll back, report that to the log for lack of an initiator, and return the finished bquals."""
         reply = yield from self._apply_decision_gen(branch, commit)
         finished, heuristics = reply.payload  # see `finish_reply`
         if commit:
             self._recovery.forget([(branch.gtid, bqual) for bqual in finished])
         for bqual, name in heuristics:
             yield from record_heuristic_gen(branch.gtid, bqual, Finish(name), self._recovery)
+        return list(finished)
 
     def _end_unlisted_gen(self, branch: ServiceBranch) -> OpGen[None]:
         """

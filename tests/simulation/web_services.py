@@ -348,7 +348,7 @@ def _session_of(cluster: coordlib.Cluster) -> int:
 
 
 def _databases_for(seed: int) -> list[DatabaseServer]:
-    guess = (Finish.HAZARD, Finish.HEURISTIC_ROLLBACK, Finish.UNVERIFIED)[seed // 4 % 3]
+    guess = (Finish.HAZARD, Finish.HEURISTIC_ROLLBACK, Finish.UNVERIFIED, Finish.ALREADY)[seed // 4 % 4]
     identities = ([b"main"], [b""], [b"main", b"other"], [b"", b""])[seed % 4]
     return [DatabaseServer(identity, guess) for identity in identities]
 

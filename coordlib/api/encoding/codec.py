@@ -34,6 +34,7 @@ from coordlib.api.encoding.tags import OBJECT_TAG, TAG_DECODERS, to_tagged_item
 from coordlib.api.encoding.unfit import Unfit
 from coordlib.config.model import plain_name
 from coordlib.errors import UsageError
+from coordlib.key_prefixes import TEXT_KEY
 from coordlib.quotas import too_large
 
 __all__ = [
@@ -210,7 +211,7 @@ EVERYTHING: Final[Span] = (b"", None)
 # The first byte of an encoded key is its type, so integers sort first, followed by bytes and then strings.
 _INT: Final = b"\x01"
 _BYTES: Final = b"\x02"
-_STR: Final = b"\x03"
+_STR: Final = TEXT_KEY
 _INT_OFFSET: Final = 1 << 63  # added to an integer key, so that its bytes are unsigned and negative keys sort first
 
 

@@ -17,8 +17,8 @@ from coordlib.txn.gtid import (
     FORMAT_ID,
     GTID_SIZE,
     GTRID_LENGTH,
-    BranchName,
     bqual_text,
+    callee_name_in,
     cluster_tag,
     gtrid_of,
     is_local_id,
@@ -71,8 +71,7 @@ class TxState(NamedTuple):
         The decision omits a callee's branch if the initiator never received its vote, and stops listing a branch once
         it has finished.
         """
-        name = BranchName.unpack(bqual)
-        is_of_callee = name is not None and name.execution != 0  # 0 in the initiator's own branches
+        is_of_callee = callee_name_in(bqual) is not None
         is_pending = any(branch.bqual == bqual for branch in self.pending)
         was_missed = any(note.bqual == bqual and is_missed(note) for note in self.notes)
         return self.status is TxStatus.COMMITTED and is_of_callee and not is_pending and not was_missed

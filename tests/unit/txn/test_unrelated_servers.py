@@ -84,7 +84,7 @@ def test_a_live_callee_commits_a_branch_that_a_stranger_has_missed(databases: in
     world.sweep_as_stranger(Finish.HAZARD)
     world.inquire()
     assert [branch.state for branch in world.branches] == ["committed"] * databases
-    assert (world.hooks, world.callee.live) == ([True], {})
+    assert (world.hooks, world.callee.live, world.heuristics()) == ([True], {}, {})
 
 
 def test_a_stranger_with_evidence_leaves_the_branch_pending() -> None:
@@ -160,4 +160,44 @@ def test_a_search_leaves_a_branch_that_its_owner_finishes_during_the_pause(monke
     world.decide()
     assert world.search() == []
     finish.assert_not_called()
+    assert branch.state == "committed"
+
+
+def test_a_live_callee_commits_a_branch_that_an_operator_has_resolved_as_committed() -> None:
+    world = CalleeWorld()
+    (branch,) = world.branches
+    world.decide()
+    world.resolve_by_hand(branch, Finish.HEURISTIC_COMMIT)
+    world.inquire()
+    assert (branch.state, world.hooks) == ("committed", [True])
+
+
+@pytest.mark.parametrize("guess", GUESSES)
+def test_a_stranger_without_proof_leaves_a_branch_to_its_process_while_that_runs(guess: Finish) -> None:
+    world = CalleeWorld()
+    (branch,) = world.branches
+    world.listed = [(resource, process_name_of(world.session), bqual) for resource, _, bqual in world.listed]
+    world.decide()
+    world.sweep_as_stranger(guess)
+    assert world.driver.machine.kind(Transactions).is_pending(world.gtid, branch.bqual)
+
+
+@pytest.mark.parametrize("recover", [CalleeWorld.search, CalleeWorld.inquire])
+def test_a_branch_commits_although_a_cloned_server_has_offered_proof_of_its_commit(recover: Any) -> None:
+    world = CalleeWorld()
+    (branch,) = world.branches
+    world.decide()
+    world.sweep_as_stranger(Finish.ALREADY)
+    world.apply(world.agent_session, Transactions.forget.encode(world.forgotten))
+    recover(world)
+    assert branch.state == "committed"
+
+
+def test_a_missed_branch_commits_although_an_operator_has_removed_its_note() -> None:
+    world = CalleeWorld()
+    (branch,) = world.branches
+    world.decide()
+    world.sweep_as_stranger(Finish.HAZARD)
+    world.apply(world.agent_session, Transactions.heuristic.encode(world.gtid, branch.bqual, "", "ada"))
+    world.search()
     assert branch.state == "committed"
