@@ -58,15 +58,15 @@ InThread = Callable[[Callable[[], object]], Awaitable[object]]
 
 
 class DatabaseName(NamedTuple):
-    """A database as its server reports it. `instance` tells servers apart, and is None for a read-only one."""
+    """A database as its server reports it. `shard` tells writable namesakes apart, and is None if it is read-only."""
 
     dialect: Dialect
     name: str
-    instance: str | None
+    shard: str | None
 
     def stands_for(self, primary: DatabaseName) -> bool:
-        """Return True if this is `primary` or may be its replica, as opposed to a shard that has the same name."""
-        return self in (primary, primary._replace(instance=None))
+        """Return True if this is `primary` or may be its replica, as opposed to another shard with the same name."""
+        return self in (primary, primary._replace(shard=None))
 
 
 class HookState(Protocol):

@@ -615,12 +615,12 @@ class ServiceBranches:
 
     def _repeat_decision_gen(self, branch: ServiceBranch, *, commit: bool) -> OpGen[None]:
         """Try again to finish the participants that an earlier commit or rollback has left unfinished."""
-        if commit:
+        if not (commit and any(participant.is_remote for participant in branch.participants)):
+            yield from self._apply_decision_and_report_gen(branch, commit)
+        if commit and self.live.get(branch.key) is branch:
             # The log shows whether participants that do not answer have finished.
             outcome = yield from self._ask_log_gen(branch)
             yield from self._follow_log_gen(branch, outcome)
-        else:
-            yield from self._apply_decision_and_report_gen(branch, commit)
 
     def _ask_log_gen(self, branch: ServiceBranch) -> OpGen[LoggedOutcome]:
         """Ask the log about the branch's transaction, which counts as undecided while the cluster is unreachable."""
@@ -645,7 +645,13 @@ class ServiceBranches:
             if not is_included and branch.has_random_number and not branch.is_decided:
                 yield from self._end_unlisted_gen(branch)
                 return
-            branch.participants = [each for each in branch.participants if _must_wait_for(each, branch, outcome)]
+            # Stop waiting for participants that are no longer pending, if they may be unable to confirm that. A remote
+            # one may have died. One whose commit has failed may be in a database that an operator has given up.
+            branch.participants = [
+                participant
+                for participant in branch.participants
+                if _bquals_of(participant) & outcome.pending or not (participant.is_remote or branch.is_decided)
+            ]
 
         if branch.decision is True or outcome.is_committed is True:
             finished = yield from self._apply_decision_and_report_gen(branch, commit=True)
@@ -781,15 +787,6 @@ def _may_be_prepared_again(gtid: bytes, database_branch: Branch[Any]) -> bool:
         return any(prepared.gtid == gtid and prepared.bqual == bqual for prepared in resource.prepared())
     except Exception:
         return True  # the database may be failing over now, and the recovery search logs the error
-
-
-def _must_wait_for(participant: Participant, branch: ServiceBranch, outcome: LoggedOutcome) -> bool:
-    """Return False if the log shows that a participant of a commit has finished, which it may be unable to confirm."""
-    bquals = _bquals_of(participant)
-    if participant.is_remote:  # its process may have died
-        return not bquals.isdisjoint(outcome.pending)
-    # An operator takes over a branch whose database is lost, or has moved to another server.
-    return not branch.is_decided or bquals.isdisjoint(outcome.decided_by_hand)
 
 
 def _bquals_of(participant: Participant) -> set[bytes]:

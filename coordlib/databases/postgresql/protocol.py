@@ -29,7 +29,7 @@ from weakref import WeakKeyDictionary
 
 from coordlib.databases.base import error_of, sqlstate_of
 from coordlib.databases.flows import Flow, Rows
-from coordlib.databases.instances import POSTGRESQL_INSTANCE
+from coordlib.databases.instances import POSTGRESQL_SHARD
 from coordlib.databases.pools import ANSWER_S, CONNECTIONS_MAX, ReadOnlyServer
 from coordlib.databases.postgresql.branch import (
     NOT_IN_PREREQUISITE_STATE,
@@ -86,7 +86,7 @@ Such an error has no SQLSTATE and no exception class of its own.
 
 _SELECT_SERVER_SETTINGS: Final = (
     "SELECT current_setting('server_version_num'), current_setting('fsync'), pg_is_in_recovery()::text, "
-    f"current_database()::text, {POSTGRESQL_INSTANCE}::text, pg_backend_pid()::text, "
+    f"current_database()::text, {POSTGRESQL_SHARD}, pg_backend_pid()::text, "
     "(extract(epoch FROM current_setting('statement_timeout')::interval) * 1000)::int::text"
 )
 # Three columns: a statement that switches to the role that owns the prepared transaction with the gid %s, a statement
@@ -231,7 +231,7 @@ class PostgreSQLBase(PostgreSQLBranchOwner):
         if (known := self._settings_by_connection.get(connection.driver)) is not None:
             return known
         identified = yield from select_with_identity_gen(connection, _SELECT_SERVER_SETTINGS)
-        version, fsync, is_standby, database, instance, backend_pid, statement_timeout_ms = identified.row
+        version, fsync, is_standby, database, shard, backend_pid, statement_timeout_ms = identified.row
         if int(version) < _VERSION_MIN:
             raise ConfigError(f"{self.name!r} is PostgreSQL {int(version) // 10000}: 13 or later is needed")
         if is_standby == "true":
@@ -248,7 +248,7 @@ class PostgreSQLBase(PostgreSQLBranchOwner):
         is_behind_pooler = connection.backend_pid != int(backend_pid)
         server = ServerSettings(
             version=int(version),
-            database=DatabaseName(Dialect.POSTGRESQL, database, instance),
+            database=DatabaseName(Dialect.POSTGRESQL, database, shard),
             statement_timeout_ms=int(statement_timeout_ms),
             system=identified.system,
             reveals_timeline=not is_stand_in(identified.timeline),

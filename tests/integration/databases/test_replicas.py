@@ -122,6 +122,7 @@ def test_shards_and_other_databases_stay_readable_and_are_asked_once(
         run(primary, WRITE)
         run(engine_for(url_of(others.standby, "template1")))
         run(engine_for("sqlite://"))
+        run(engine_for(primary.url, connect_args={"options": "-c search_path=information_schema"}))
         run(shard, "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         run(shard.execution_options(postgresql_readonly=True))
         run(shard)
@@ -238,6 +239,18 @@ def test_a_django_callee_cannot_read_a_second_alias_of_its_database_after_a_comm
     connections.settings["replica"] = connections.settings["default"]
     with pytest.raises(TransactionAborted, match=ADVICE), cluster.transaction():
         services.call(cluster, lambda _: (write(), read()))
+
+
+def test_a_registered_alias_of_the_same_database_is_refused_only_after_a_commit(
+    cluster: coordlib.Cluster, register: Callable[..., Django]
+) -> None:
+    register()
+    register("replica")
+    with pytest.raises(TransactionAborted, match=ADVICE), cluster.transaction():
+        services.call(cluster, lambda _: (write(), read()))
+    with cluster.transaction():
+        services.call(cluster, atomic(lambda _: (write(), read())))
+    assert sql(connection, "SELECT name FROM django_row") == [("a",)]
 
 
 @only_postgresql
