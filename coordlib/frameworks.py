@@ -50,15 +50,17 @@ class Framework(Protocol):
         part reports the problem when the transaction asks it whether it can commit.
         """
 
-    def capture_settings(self, *, is_self_contained: bool) -> HookContext:
+    def capture_settings(self, *, is_message: bool, is_self_contained: bool) -> HookContext:
         """
         Record the tenant that the caller has selected on its connection, and return a way to select it for a hook.
 
         An application that serves several customers (tenants) may switch its connection between their data. A hook
-        runs later, and must use the same tenant as the code that registered it. This method does no I/O.
+        runs later, and must use the same tenant as the code that registered it.
 
         Args:
-            is_self_contained: Whether the hook only publishes a message, and so runs even if the tenant is not known.
+            is_message: Whether the hook sends a message that would be sent at once outside a transaction. It then
+                keeps local settings too. Reading those is the only I/O that this method may do.
+            is_self_contained: Whether the hook runs no application code, and so runs even if the tenant is not known.
         """
 
     def outside_request(self) -> AbstractContextManager[None]:

@@ -7,6 +7,7 @@ Only the server knows which of the code's statements run, so each result is a po
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from coordlib.sql.expressions import find_calls
@@ -29,7 +30,7 @@ class Code(NamedTuple):
 
     Attributes:
         calls: The names of the functions that it calls and that may be stored code, with their schemas if it has any.
-        settings: The settings that it may change itself. One whose scope is not known counts as local.
+        settings: The settings that it may change itself. One whose scope is not known is there with both scopes.
     """
 
     calls: frozenset[str] = frozenset()
@@ -46,6 +47,7 @@ def may_be_stored(function_name: str) -> bool:
     return function_name not in _BUILT_IN
 
 
+@lru_cache(maxsize=1024)
 def read_code(source: str) -> Code:
     """Describe the text of a DO block or of a routine's body."""
     tokens = list(Lexer(source, Dialect.POSTGRESQL))
@@ -69,7 +71,7 @@ def _read_tokens(tokens: list[str]) -> Code:
     settings = set(_read_set_statements(tokens))
     for name, arguments in find_calls(tokens):
         if name == "set_config":
-            settings.add(read_set_config(arguments).possible_assignment(parameters=None))
+            settings |= read_set_config(arguments).possible_assignments(parameters=None)
         elif may_be_stored(name):
             calls.add(name)
     return Code(frozenset(calls), frozenset(settings))

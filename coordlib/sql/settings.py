@@ -96,10 +96,11 @@ class SetConfigCall(NamedTuple):
         """Return the change that the call makes with these parameters. See `safe_assignment`."""
         return safe_assignment(_value_of(self.name, parameters), _BOOLEANS.get(_value_of(self.is_local, parameters)))
 
-    def possible_assignment(self, parameters: Any) -> Assignment:
-        """Like `assignment`, but keep whichever of the name and the scope is known. An unknown scope is local."""
-        is_local = _BOOLEANS.get(_value_of(self.is_local, parameters), True)
-        return Assignment(safe_assignment(_value_of(self.name, parameters), is_local).name, is_local)
+    def possible_assignments(self, parameters: Any) -> frozenset[Assignment]:
+        """Like `assignment`, but keep whichever of the name and the scope is known. An unknown scope gives both."""
+        name = safe_assignment(_value_of(self.name, parameters), is_local=True).name
+        is_local = _BOOLEANS.get(_value_of(self.is_local, parameters))
+        return frozenset(Assignment(name, scope) for scope in (True, False) if is_local in (scope, None))
 
 
 def read_set_config(arguments: list[str]) -> SetConfigCall:

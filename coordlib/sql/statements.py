@@ -90,7 +90,7 @@ class Statement(NamedTuple):
 
     Attributes:
         impact: Everything that it does, or may do.
-        settings: The settings that it changes.
+        settings: The settings that it changes, in order.
         is_table_query: True for a query like `SELECT f(x) FROM item`, which has `MAY_WRITE` only because it applies an
             unknown function to a table's rows. It is rarely run for its side effects, unlike a *bare call* such as
             `SELECT f()` or `CALL p()`.
@@ -346,7 +346,11 @@ class _ScriptReader:
         assignments = split_at_commas(tokens) if is_mariadb else [tokens]
         is_local = scope == "local" and not is_mariadb
         for assignment in assignments:
-            self._settings.append(safe_assignment(setting_name(assignment, self._dialect), is_local))
+            setting = safe_assignment(setting_name(assignment, self._dialect), is_local)
+            if self.set_configs:  # those calls are added last, and this assignment must stay behind them
+                self.set_configs.append(SetConfigCall(f"'{setting.name}'", str(setting.is_local).lower()))
+            else:
+                self._settings.append(setting)
         return Impact.NONE  # `_with_settings` adds SETS_LOCAL or SETS_SESSION later
 
     def _read_query(self, tokens: list[str]) -> Impact:
@@ -400,7 +404,7 @@ def _with_set_configs(statement: Statement, calls: Sequence[SetConfigCall], para
     for call in calls:
         setting = call.assignment(parameters)
         settings.append(setting)
-        possible = call.possible_assignment(parameters)
-        if setting.name == UNKNOWN_SETTING and possible.is_local:
-            statement = statement._replace(code=statement.code.union(Code(settings=frozenset([possible]))))
+        possible = call.possible_assignments(parameters)
+        if setting.name == UNKNOWN_SETTING and any(is_local for _, is_local in possible):
+            statement = statement._replace(code=statement.code.union(Code(settings=possible)))
     return _with_settings(statement, settings)

@@ -65,7 +65,7 @@ class HookRegistrar:
             UsageError: The transaction has ended without a commit, or `capture_origin` has refused the hook.
         """
         scope = self._scope
-        origin = self.capture_origin(is_self_contained=is_self_contained)
+        origin = self.capture_origin(is_message=bool(message), is_self_contained=is_self_contained)
         pending = PendingHook(hook, origin, message=message, library=library, is_self_contained=is_self_contained)
         if scope.hooks.add("on_commit", pending):
             return True
@@ -77,7 +77,7 @@ class HookRegistrar:
             "anything, so it is dropped. Do this earlier, or in `with coordlib.independent():`",
         )
 
-    def capture_origin(self, *, is_self_contained: bool = False) -> Origin:
+    def capture_origin(self, *, is_message: bool = False, is_self_contained: bool = False) -> Origin:
         """
         Record the caller's context variables and settings, for a hook that runs after the outcome.
 
@@ -86,6 +86,7 @@ class HookRegistrar:
         thread would run without an undeclared value, such as the customer whose data the request works on.
 
         Args:
+            is_message: Whether the hook publishes a message that has been deferred.
             is_self_contained: Whether the hook runs none of the application's code, and so needs no such values.
 
         Raises:
@@ -101,7 +102,10 @@ class HookRegistrar:
                     raise scope.refuse("configuration", why)
         declared = [state.capture() for state in states]
         variables = capture_variables()
-        settings = [framework.capture_settings(is_self_contained=is_self_contained) for framework in frameworks]
+        settings = [
+            framework.capture_settings(is_message=is_message, is_self_contained=is_self_contained)
+            for framework in frameworks
+        ]
         return Origin(variables, *declared, *settings)
 
     def _runs_hooks_on_this_thread(self) -> bool:

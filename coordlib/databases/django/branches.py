@@ -19,7 +19,6 @@ from coordlib.databases.django.registered import AliasResource, attached, watchi
 from coordlib.databases.django.tenants import SettingsRecorder
 from coordlib.databases.orm import Ending, OrmBranch, connect_within
 from coordlib.databases.outside import MISSES_COMMIT, reads_rows
-from coordlib.databases.postgresql.local_settings import UNSAFE_TRIGGERS
 from coordlib.errors import TransactionAborted, UsageError
 from coordlib.operations.request import Do
 from coordlib.sql.statements import PLAIN_READ, Impact, Statement
@@ -33,7 +32,7 @@ from coordlib.txn.refusals import as_refusal
 from asgiref.sync import sync_to_async
 from django import conf, db
 
-__all__ = ["DECORATOR_ADVICE", "DjangoBranch", "SavepointBranch", "allows_durable_block", "check_deferred_mail"]
+__all__ = ["DECORATOR_ADVICE", "DjangoBranch", "SavepointBranch", "allows_durable_block"]
 
 DECORATOR_ADVICE: Final = (
     "With Django REST framework, put @cluster.transactional below @api_view or on the view's method, so that an "
@@ -246,8 +245,8 @@ class DjangoBranch(OrmBranch[AliasResource]):
             if cause is not None:
                 why = text_of_error(cause)
             raise BranchFailed(f"the branch in {self.resource.name!r} was rolled back: {why}") from cause
-        if self.commits.has_unsafe_triggers():
-            raise BranchFailed(f"the branch in {self.resource.name!r} was rolled back: {UNSAFE_TRIGGERS}")
+        if why := self.commits.explain_unsafe_triggers():
+            raise BranchFailed(f"the branch in {self.resource.name!r} was rolled back: {why}")
         # A callee's branch is finished on one of the resource's own connections.
         if self.is_callee and self._impact & (Impact.CHANGES | Impact.LOCKS_ROWS):
             why = self.resource.explain_unreachable(self._connection.driver_connection)
@@ -327,15 +326,6 @@ class SavepointBranch(FrameworkBranch):
         if end is not None:
             self._connection.owner = None
             end(commit)
-
-
-def check_deferred_mail() -> None:
-    """Refuse to defer mail through a backend that could depend on a local setting of the caller's block."""
-    for resource in attached:
-        transaction = resource.find_transaction()
-        branch = None if transaction is None else transaction.find_branch(resource)
-        if isinstance(branch, DjangoBranch):
-            branch.commits.check_mail()
 
 
 def allows_durable_block(connection: Connection) -> bool:

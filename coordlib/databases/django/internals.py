@@ -151,7 +151,8 @@ class Connection:
             statement = describe(sql, dialect, row)
             impact |= statement.impact
             settings += statement.settings
-        return statement._replace(impact=impact, settings=tuple(dict.fromkeys(settings)))
+        last_first = dict.fromkeys(reversed(settings))  # of equal assignments, the last one matters
+        return statement._replace(impact=impact, settings=tuple(reversed(last_first)))
 
     def _install_guard(self) -> Connection:
         """Route the statements of Django's connection through the guard, and return `self`."""

@@ -27,27 +27,24 @@ from coordlib.databases.postgresql.local_settings import (
     affects_tenant,
     current_value_sql,
     current_values_sql,
+    explain_unsafe_triggers,
     has_deferred_triggers_sql,
+    read_changed,
 )
 from coordlib.sql.routines import NO_CODE
-from coordlib.sql.settings import UNKNOWN_SETTING
+from coordlib.sql.settings import UNKNOWN_SETTING, Assignment
 from coordlib.sql.statements import Impact, Statement
 from coordlib.txn.orms import CurrentTransaction
 
 __all__ = ["ProvisionalCommits"]
 
 _UNKNOWN_SETTINGS: Final = (
-    "coordlib cannot tell which settings should apply after this atomic() block or statement, because it may have "
-    "changed one in a stored function or a DO block, under a computed name, or both with and without LOCAL. Use SET "
-    "LOCAL directly, or pass set_config() its name and its scope as constants or parameters"
+    "coordlib cannot tell which settings should apply after this atomic() block or statement, because {}. Give each "
+    "setting a constant name and a single scope"
 )
 _ENCLOSED_TRANSACTION: Final = (
     "a cluster.transaction() block has changed a local setting inside an atomic() block, so coordlib cannot tell with "
     "which of them the setting should end. Begin the transaction first, or remove one of the blocks"
-)
-_MAIL_UNDER_LOCAL_SETTINGS: Final = (
-    "this mail is only sent after the commit, so its backend would run without the local search path, role, time zone "
-    "or variables that apply now. If the backend does not need them, send the mail in transaction.on_commit()"
 )
 
 
@@ -89,7 +86,7 @@ class ProvisionalCommits:
 
         # Deferred triggers.
         self._constraints = Impact.NONE  # SETS_CONSTRAINTS, once a statement has had it
-        self._may_have_lost_settings = False  # whether rows were changed under settings that have since ended
+        self._lost_names: set[str] = set()  # the settings that have ended since rows were changed under them
         self._may_have_triggers = True  # False once the database is known to have no deferrable triggers
         # The (name, value) of each session setting that was overwritten while triggers were pending.
         self._trigger_values: set[tuple[str, str]] = set()
@@ -112,19 +109,22 @@ class ProvisionalCommits:
             self._block = self._find_block(statement)
         if Impact.SETS_CONSTRAINTS in statement.impact:
             self._constraints = Impact.SETS_CONSTRAINTS
-        has_settings = bool(statement.settings) and self._connection.wrapper.vendor == "postgresql"
-        if has_settings and self._changes:
-            self._record_trigger_values(statement)
+        is_postgresql = self._connection.wrapper.vendor == "postgresql"
+        has_settings = is_postgresql and bool(statement.settings)
+        has_code = is_postgresql and statement.code != NO_CODE
+        hidden = self._functions.settings_of(statement.code) if has_code else frozenset()
+        if (has_settings or hidden) and self._changes:
+            self._record_trigger_values({*statement.settings, *hidden})
 
         block = self._block
         if block is None:
             self._changes |= statement.impact & Impact.CHANGES
             return
         block.changes |= statement.impact & Impact.CHANGES
-        if statement.code != NO_CODE:
-            block.settings.note_code(statement)
         if has_settings:
             block.settings.note(statement, self._read_overwritten_values(block, statement))
+        if hidden:
+            block.settings.note_hidden(statement, hidden, self._select)
         if Impact.UNDOES in statement.impact:
             block.settings.note_partial_rollback()
 
@@ -140,55 +140,45 @@ class ProvisionalCommits:
 
     def hidden_session_names(self) -> set[str]:
         """Return the names of the settings that stored code may have changed for the rest of the session."""
-        if self._block is not None:
-            self._block.settings.find_hidden(self._functions)
         return {name for name, is_local in self._functions.settings if not is_local}
 
     def check_hook(self, names: Collection[str]) -> None:
         """Refuse a hook that is given the settings in `names`, if the value of one after the block is not known."""
-        if self._block is None:
-            return
-        self._block.settings.find_hidden(self._functions)
-        if not self._block.settings.hidden_local_names.isdisjoint([*names, UNKNOWN_SETTING]):
-            raise self._transaction().refuse("unsupported", _UNKNOWN_SETTINGS)
+        if self._block is not None and (why := self._block.settings.explain_hidden(self._select, names)):
+            raise self._transaction().refuse("unsupported", _UNKNOWN_SETTINGS.format(why))
 
-    def check_mail(self) -> None:
-        """Refuse to defer mail that a plain request would send now, under a local setting that may select a tenant."""
+    def local_tenant_names(self) -> set[str]:
+        """Return the settings for `affects_tenant` that may be local in the open block. Refuse if one is not known."""
         block = self._block
-        if block is not None and block.is_open() and self._has_local_tenant(block):
-            raise self._transaction().refuse("unsupported", _MAIL_UNDER_LOCAL_SETTINGS)
-
-    def _has_local_tenant(self, block: _Block) -> bool:
-        if self._can_query():
-            block.settings.find_hidden(self._functions)
-        return block.settings.can_affect_triggers or bool(block.settings.hidden_local_names)
+        if block is None or not (block.is_open() and self._can_query()):
+            return set()
+        self.check_hook(names=())
+        return block.settings.local_tenant_names
 
     # -- deferred triggers
 
-    def has_unsafe_triggers(self) -> bool:
-        """At the vote, return True if deferred triggers could run as the wrong tenant."""
+    def explain_unsafe_triggers(self) -> str:
+        """At the vote, say why deferred triggers could run as the wrong tenant, or return ""."""
         if not (self._changes and self._can_query()):
-            return False  # without changes from before the last block, the triggers have the settings of their block
+            return ""  # without changes from before the last block, the triggers have the settings of their block
         block = self._block
-        if block is not None:
-            block.settings.find_hidden(self._functions)
-            if block.settings.can_affect_triggers or block.settings.hidden:
-                self._commit(block)  # the triggers of earlier statements must not run with the block's settings
-        if recorded := sorted(self._trigger_values):
-            current_values = self._select(current_value_sql(name) for name, _ in recorded)
-            if current_values != [value for _, value in recorded]:
-                return True
-        return self._may_have_lost_settings and self._select([self._has_triggers_sql()]) == ["true"]
+        if block is not None and block.settings.local_tenant_names:
+            block.settings.settle_hidden(self._select)
+            self._commit(block)  # the triggers of earlier statements must not run with the block's settings
+        names = set(read_changed(self._select, self._trigger_values))
+        if self._lost_names and self._select([self._has_triggers_sql()]) == ["true"]:
+            names |= self._lost_names
+        return explain_unsafe_triggers(self._select, names)
 
-    def _record_trigger_values(self, statement: Statement) -> None:
+    def _record_trigger_values(self, settings: set[Assignment]) -> None:
         """
-        Record the session settings that `statement` will overwrite, if committed rows have deferred triggers.
+        Record the session settings that a statement may overwrite, if committed rows have deferred triggers.
 
         The vote compares values, because django-tenants sets the same search path again for every cursor.
         """
-        names = [name for name, is_local in statement.settings if not is_local and affects_tenant(name)]
+        names = [name for name, is_local in settings if not is_local and affects_tenant(name)]
         if UNKNOWN_SETTING in names:
-            self._may_have_lost_settings = True
+            self._lost_names.add(UNKNOWN_SETTING)
         elif names and self._may_have_triggers:
             earlier = {} if self._block is None else self._block.settings.earlier_values
             columns = [f"quote_nullable({earlier[n]})" if n in earlier else current_value_sql(n) for n in names]
@@ -220,7 +210,8 @@ class ProvisionalCommits:
         block = _Block()
         # A wrapper that runs before our guard has put a setting in front of this rollback, and so probably in front of
         # its savepoint too. The rollback brings that earlier value back.
-        block.settings.is_uncertain = Impact.UNDOES in statement.impact
+        if Impact.UNDOES in statement.impact:
+            block.settings.doubt = "an execute_wrapper has added a setting to the rollback of a savepoint"
         return block
 
     def _settle(self, block: _Block, statement: Statement) -> None:
@@ -233,10 +224,10 @@ class ProvisionalCommits:
             return
         elif _is_release(statement):
             return
-        block.settings.find_hidden(self._functions)
-        if block.settings.is_uncertain or block.settings.hidden_local_names:
-            raise self._transaction().refuse("unsupported", _UNKNOWN_SETTINGS)
-        if block.is_enclosed() and block.settings.can_affect_triggers:
+        if why := block.settings.explain_hidden(self._select) or block.settings.doubt:
+            raise self._transaction().refuse("unsupported", _UNKNOWN_SETTINGS.format(why))
+        block.settings.settle_hidden(self._select)
+        if block.is_enclosed() and block.settings.local_tenant_names:
             raise self._transaction().refuse("unsupported", _ENCLOSED_TRANSACTION)
         self._commit(block)
 
@@ -245,8 +236,8 @@ class ProvisionalCommits:
         is_request = self._connection.is_in_atomic_request and not block.transaction_blocks
         if not (is_request and self._transaction().inner_blocks) or Impact.UNDOES in statement.impact:
             return False
-        has_work = Impact.WRITES in block.changes or block.settings.earlier_values or block.settings.is_uncertain
-        return not (has_work or self._has_local_tenant(block))
+        has_work = Impact.WRITES in block.changes or block.settings.earlier_values or block.settings.doubt
+        return not (has_work or block.settings.local_tenant_names)
 
     def _reopen(self, transaction_blocks: Collection[object]) -> _Block | None:
         """Bring back the local settings of the block whose before-commit hook is running, and return that block."""
@@ -260,10 +251,8 @@ class ProvisionalCommits:
         block.settings.swap(self._select)
         if block.settings.earlier_values:
             self._settled.update(dict.fromkeys(block.transaction_blocks, block))
-        if block.changes and block.settings.can_affect_triggers:
-            self._may_have_lost_settings = True
-        if self._changes and block.settings.hidden:
-            self._may_have_lost_settings = True
+        if block.changes or UNKNOWN_SETTING in block.settings.local_tenant_names:
+            self._lost_names |= block.settings.local_tenant_names
         self._changes |= block.changes
         self._block = None
 

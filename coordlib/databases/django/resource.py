@@ -178,7 +178,7 @@ class Django(AliasResource):
             return f"the request was marked for rollback in {self.alias!r}. {DECORATOR_ADVICE}"
         return ""
 
-    def capture_settings(self, *, is_self_contained: bool) -> HookContext:
+    def capture_settings(self, *, is_message: bool, is_self_contained: bool) -> HookContext:
         """Record the caller's connection settings and tenant (whose data it uses), so that a hook runs with them."""
         connection = callers_connection(self.alias)
         transaction = self.find_transaction()
@@ -190,10 +190,11 @@ class Django(AliasResource):
         if connection is None:
             return nullcontext
         branch = connection.owner
-        settings = (
-            branch.settings.snapshot(is_essential=not is_self_contained) if isinstance(branch, DjangoBranch) else {}
-        )
-        return capture_tenant(connection, settings)
+        if not isinstance(branch, DjangoBranch):
+            return capture_tenant(connection, {})
+        # A plain request would send mail now, so its backend needs the block's local settings, unlike a hook.
+        settings = branch.settings.read_with_local_values() if is_message and not is_self_contained else {}
+        return capture_tenant(connection, settings or branch.settings.snapshot(is_essential=not is_self_contained))
 
     def outside_request(self) -> AbstractContextManager[None]:
         """

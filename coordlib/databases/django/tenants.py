@@ -79,6 +79,16 @@ class SettingsRecorder:
         self._is_essential |= is_essential
         return self._unfilled_snapshot
 
+    def read_with_local_values(self) -> Settings:
+        """Return the present settings if the open block may have selected a tenant locally, and otherwise none."""
+        names = self._commits.local_tenant_names()
+        if not names:
+            return {}
+        names.update(self._names, filter(_CUSTOM_NAME.fullmatch, self._commits.hidden_session_names()))
+        with self._connection.internal_use():
+            settings = _read_settings(self._connection.driver_connection, names)
+        return {name: value for name, value in settings.items() if value is not None}
+
     def before(self, statement: Statement) -> None:
         """Fill in the snapshot if `statement` may change a setting, and note the custom variables that it sets."""
         if statement.impact & Impact.SETS_SESSION:

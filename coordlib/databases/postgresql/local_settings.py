@@ -4,18 +4,21 @@ Ending PostgreSQL's *local* settings, such as those of SET LOCAL, at a provision
 A real COMMIT ends them, whereas *session* settings, such as those of a plain SET, outlast it. A branch commits only
 after its vote, so the ORMs' adapters record each local setting's earlier value, and set it back themselves.
 
-A *hidden* setting is one that a stored function or a DO block may have changed. PostgreSQL cannot list an application's
-variables, nor say whether a value is local, so we read the source of the functions that were called. A hidden local
-setting has no recorded earlier value. If it may select a tenant, the adapters refuse any statement after its commit.
+A *hidden* setting is one that a stored function or a DO block may change. PostgreSQL cannot list an application's
+variables, nor say whether a value is local, so we read the source of each function before it is called. A hidden local
+setting is then restored like any other. The adapters refuse a statement after the commit if its name is computed, or if
+it has changed and the code may also have set it for the session.
 
 A *deferred trigger* is a constraint trigger that runs at the commit. The real commit runs it with the settings of that
-moment, which may select a different tenant from the one under which the rows were written. The adapters refuse that.
+moment, which may select a different tenant from the one under which the rows were written. The adapters refuse that,
+unless the settings are variables that the trigger cannot read.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from coordlib.sql.routines import CONSTRAINTS, NO_CODE, Code, read_code
@@ -24,13 +27,14 @@ from coordlib.sql.statements import Impact, Statement
 
 __all__ = [
     "IDENTITY_SETTINGS",
-    "UNSAFE_TRIGGERS",
     "SettingChanges",
     "StoredFunctions",
     "affects_tenant",
     "current_value_sql",
     "current_values_sql",
+    "explain_unsafe_triggers",
     "has_deferred_triggers_sql",
+    "read_changed",
 ]
 
 Select = Callable[[list[str]], list[str]]
@@ -39,19 +43,38 @@ Select = Callable[[list[str]], list[str]]
 IDENTITY_SETTINGS: Final = ("search_path", "role", "session_authorization")
 
 _WRITTEN_TABLES: Final = "SELECT relation FROM pg_locks WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock'"
-UNSAFE_TRIGGERS: Final = (
-    "the transaction has written to a table with deferred constraint triggers, which would run without the "
-    "settings, such as the search path or role, that applied when the application committed. Make those triggers NOT "
-    "DEFERRABLE"
-)
+_SOURCE: Final = "CASE prosrc WHEN '' THEN pg_get_functiondef(p.oid) ELSE prosrc END"  # standard SQL has no `prosrc`
 
+# The code that the deferred triggers of the written tables can reach, by following each word that names a function or a
+# table. Reading a table runs its policies and its view's query, and writing it also runs its defaults and triggers.
+_TRIGGER_CODE: Final = rf"""(WITH RECURSIVE code (source) AS (
+    SELECT {_SOURCE} FROM pg_trigger JOIN pg_proc p ON p.oid = tgfoid
+    WHERE tgdeferrable AND NOT tgisinternal AND tgrelid IN ({_WRITTEN_TABLES})
+    UNION SELECT reached FROM code, LATERAL (
+        SELECT ARRAY(SELECT DISTINCT word::name FROM unnest(regexp_split_to_array(lower(source), $$\W+$$)
+            || string_to_array(source, '"')) word) AS words,
+        source ~* $$\m(insert\s+into|merge\s+into|delete\s+from|update\s.*\sset)\M$$ AS writes OFFSET 0
+    ) parsed, LATERAL (
+        SELECT {_SOURCE} FROM pg_proc p WHERE p.oid >= 16384 AND proname = ANY (words)
+        UNION ALL SELECT part FROM pg_class c, LATERAL (
+            SELECT concat(pg_get_expr(polqual, polrelid), ' ', pg_get_expr(polwithcheck, polrelid))
+                FROM pg_policy WHERE polrelid = c.oid
+            UNION ALL SELECT pg_get_ruledef(oid) FROM pg_rewrite WHERE ev_class = c.oid
+            UNION ALL SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef WHERE writes AND adrelid = c.oid
+            UNION ALL SELECT replace(pg_get_triggerdef(oid), ' EXECUTE ', ' ') FROM pg_trigger
+                WHERE writes AND tgrelid = c.oid AND NOT tgisinternal
+        ) parts (part) WHERE c.oid >= 16384 AND relname = ANY (words)
+    ) found (reached)
+) SELECT lower(coalesce(string_agg(source, ' '), '')) FROM code)"""
+# Code that may read any variable, because it computes a statement or the variable's name.
+_COMPUTED_READ: Final = re.compile(r"\b(execute|spi_exec\w*)\b|current_setting\s*\((?!\s*'[\w.]+'(::text)?\s*[,)])")
 
-# The bodies of the functions with a name, as a JSON array. Lower ids belong to PostgreSQL's own functions, and a body
-# in standard SQL has no `prosrc`.
+# The distinct bodies of the functions with a name, as a JSON array. Lower ids belong to PostgreSQL's own functions.
 _SOURCES: Final = (
-    "(SELECT coalesce(json_agg(CASE prosrc WHEN '' THEN pg_get_functiondef(p.oid) ELSE prosrc END), '[]')::text "
+    f"(SELECT coalesce(json_agg(source), '[]')::text FROM (SELECT {_SOURCE} AS source "
     "FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace "
-    "WHERE p.oid >= 16384 AND proname = {name}::name AND ({schema} IN ('', 'pg_temp') OR nspname = {schema}::name))"
+    "WHERE p.oid >= 16384 AND proname = {name}::name AND ({schema} IN ('', 'pg_temp') OR nspname = {schema}::name) "
+    "GROUP BY 1) sources)"
 )
 _COLUMNS_MAX: Final = 1000  # PostgreSQL allows 1,664 in a query
 
@@ -68,6 +91,33 @@ def has_deferred_triggers_sql(impact: Impact) -> str:
     return f"CASE WHEN EXISTS ({triggers}) THEN (EXISTS ({triggers} AND conrelid IN ({_WRITTEN_TABLES})))::text END"
 
 
+def explain_unsafe_triggers(select: Select, names: Collection[str]) -> str:
+    """Given that deferred triggers are pending, say why they cannot run with other values for `names`, or return ""."""
+    if names and all("." in name for name in names):
+        (code,) = select([_TRIGGER_CODE])
+        names = [name for name in names if name in code or _COMPUTED_READ.search(code)]
+    if not names:
+        return ""
+    settings = ", ".join(sorted(name or "a setting with a computed name" for name in names))
+    return (
+        "the transaction has written to a table with deferred constraint triggers, which would run without the value "
+        f"of {settings} that applied when the application committed. Make those triggers NOT DEFERRABLE"
+    )
+
+
+def read_changed(select: Select, values: Iterable[tuple[str, str]]) -> dict[str, str]:
+    """Given pairs of a setting's name and an SQL literal, return the present values of those that differ from it."""
+    pairs = list(values)
+    if not pairs:
+        return {}
+    current_values = select([current_value_sql(name) for name, _ in pairs])
+    return {
+        name: current
+        for (name, value), current in zip(pairs, current_values, strict=True)
+        if current != value and {current, value} != {"NULL", "''"}  # a variable is empty after its reset
+    }
+
+
 def current_values_sql(statement: Statement) -> list[str]:
     """Return an expression for each setting that `statement` changes, which selects its value as an SQL literal."""
     return [current_value_sql(setting.name) for setting in statement.settings]
@@ -77,8 +127,8 @@ class StoredFunctions:
     """
     The stored functions that one branch has called. Each is read from the server once.
 
-    A name without a schema stands for the functions of that name in every schema, because the search path may have
-    changed since the call.
+    A name without a schema stands for the functions of that name in every schema, because the search path may be
+    different at the next call.
 
     Attributes:
         settings: All settings that the code given to `settings_of` may have changed.
@@ -95,7 +145,7 @@ class StoredFunctions:
         return Impact.SETS_CONSTRAINTS if CONSTRAINTS in self.settings else Impact.NONE
 
     def settings_of(self, code: Code) -> frozenset[Assignment]:
-        """Return the settings that `code` may change, directly or through any number of calls. This may run queries."""
+        """Return the settings for `affects_tenant` that `code` or its calls may change. This may run queries."""
         visited: set[str] = set()
         while names := sorted(code.calls - visited)[:_COLUMNS_MAX]:
             self._read([name for name in names if name not in self._code])
@@ -103,7 +153,7 @@ class StoredFunctions:
             for name in names:
                 code = code.union(self._code[name])
         self.settings |= code.settings
-        return code.settings
+        return frozenset(setting for setting in code.settings if affects_tenant(setting.name))
 
     def _read(self, names: list[str]) -> None:
         if not names:
@@ -120,67 +170,88 @@ class SettingChanges:
     The PostgreSQL settings that have been changed since the latest provisional commit.
 
     Attributes:
-        is_uncertain: Whether it is unknown which values a real commit would leave.
-        earlier_values: For each setting whose latest change is local, the value to restore, as an SQL literal.
-        hidden: The hidden settings that `find_hidden` has found, if they matter to `affects_tenant`.
+        doubt: Why it is unknown which values a real commit would leave, or "".
+        earlier_values: For each setting whose latest change may be local, the value to restore, as an SQL literal.
+        hidden: The hidden settings that matter to `affects_tenant`.
     """
 
     def __init__(self) -> None:
-        self.is_uncertain = False
+        self.doubt = ""
         self.earlier_values: dict[str, str] = {}
         self.hidden: set[Assignment] = set()
-        self._unread_code = NO_CODE
-        self._local_names: set[str] = set()
+        self._local_names: set[str] = set()  # these two sets leave out the hidden settings
         self._session_names: set[str] = set()
+        # The code that has left each of these names, which may include UNKNOWN_SETTING, with a value of unknown scope.
+        self._culprits: dict[str, str] = {}
 
     @property
-    def may_select_tenant(self) -> bool:
-        """Whether the search path, the role or one of the application's own variables has been changed."""
-        return any(map(_may_select_tenant, self._local_names | self._session_names))
+    def tenant_names(self) -> set[str]:
+        """Those of the search path, the role and the application's variables that have been changed visibly."""
+        return set(filter(_may_select_tenant, self._local_names | self._session_names))
 
     @property
-    def can_affect_triggers(self) -> bool:
-        """Whether one of those, or the time zone, has a local value, which a deferred trigger must still see."""
-        return any(map(affects_tenant, self.earlier_values))
-
-    @property
-    def hidden_local_names(self) -> set[str]:
-        """The names of those `hidden` settings that a real commit would end."""
-        return {name for name, is_local in self.hidden if is_local}
-
-    def note_code(self, statement: Statement) -> None:
-        """Record the stored code that `statement` is about to run, for `find_hidden`."""
-        self._unread_code = self._unread_code.union(statement.code)
-
-    def find_hidden(self, functions: StoredFunctions) -> None:
-        """Bring `hidden` up to date. This runs a query only if a function was called for the first time."""
-        if self._unread_code != NO_CODE:
-            settings = functions.settings_of(self._unread_code)
-            self.hidden.update(setting for setting in settings if affects_tenant(setting.name))
-            self._unread_code = NO_CODE
-        # A restoration would undo a value that the code has set for the session.
-        for name, is_local in self.hidden:
-            if not is_local and (name in self.earlier_values or (name == UNKNOWN_SETTING and self.can_affect_triggers)):
-                self.is_uncertain = True
+    def local_tenant_names(self) -> set[str]:
+        """The settings for `affects_tenant` that have or may have a local value."""
+        return set(filter(affects_tenant, [*self.earlier_values, *self._culprits]))
 
     def note(self, statement: Statement, current_values: list[str]) -> None:
         """Record the settings that `statement` is about to change, given their current values as SQL literals."""
+        ends_local = dict(statement.settings)  # the last assignment wins
         for (name, is_local), value in zip(statement.settings, current_values, strict=True):
-            is_both_local_and_session = (name, not is_local) in statement.settings
-            if name == UNKNOWN_SETTING or is_both_local_and_session:
-                self.is_uncertain = True
-            if is_local:
+            if name == UNKNOWN_SETTING:
+                self.doubt = "a statement has computed the name or the scope of a setting"
+            elif is_local:
                 self._local_names.add(name)
                 self.earlier_values.setdefault(name, value)
             else:
                 self._session_names.add(name)
                 self.earlier_values.pop(name, None)  # the new value outlasts the commit
+                self._culprits.pop(name, None)
+                if ends_local[name]:
+                    self.doubt = f"one statement has set {name} for the session and then locally"
+
+    def note_hidden(self, statement: Statement, hidden: frozenset[Assignment], select: Select) -> None:
+        """After `note`, record the result of `settings_of` for the statement's code. This may run a query."""
+        self.hidden |= hidden
+        functions = " or ".join(f"{name}()" for name in sorted(statement.code.calls))
+        culprit = "a DO block or set_config()" if statement.code.settings else functions
+        local_names = {name for name, is_local in hidden if is_local}
+        if UNKNOWN_SETTING in local_names:
+            self._culprits[UNKNOWN_SETTING] = culprit
+        if names := sorted(local_names - {UNKNOWN_SETTING, *self.earlier_values}):
+            self.earlier_values.update(zip(names, select([current_value_sql(name) for name in names]), strict=True))
+        # A restoration would undo a value that was set for the session.
+        session_names = {name for name, is_local in hidden if not is_local}
+        session_names.update(name for name, is_local in statement.settings if not is_local and name in local_names)
+        for name in filter(affects_tenant, self.earlier_values):
+            if name in session_names or UNKNOWN_SETTING in session_names:
+                self._culprits[name] = culprit
 
     def note_partial_rollback(self) -> None:
         """Record a rollback to one of the application's own savepoints, which may undo any of the changes."""
         # If a setting was changed both locally and for the session, we cannot tell which of the changes remain.
-        if not self._local_names.isdisjoint(self._session_names):
-            self.is_uncertain = True
+        session_names = self._session_names | {name for name, is_local in self.hidden if not is_local}
+        for name in self._local_names | {name for name, is_local in self.hidden if is_local}:
+            if name in session_names or (UNKNOWN_SETTING in session_names and affects_tenant(name)):
+                self.doubt = f"a savepoint was rolled back after {name} was set both locally and for the session"
+
+    def explain_hidden(self, select: Select, names: Collection[str] | None = None) -> str:
+        """Say why hidden changes keep us from knowing what a commit would leave of `names` or of all, or return ""."""
+        if culprit := self._culprits.get(UNKNOWN_SETTING):
+            return f"{culprit} may have made a local setting under a computed name"
+        values = [(name, self.earlier_values[name]) for name in self._culprits if names is None or name in names]
+        for name in read_changed(select, values):
+            return f"{name} has changed, and {self._culprits[name]} may have set it for the session or left it local"
+        return ""
+
+    def settle_hidden(self, select: Select) -> dict[str, str]:
+        """Before a commit, forget the hidden settings that have not changed, and return the values of the others."""
+        names = [name for name in self.earlier_values if name not in self._local_names]
+        changed = read_changed(select, ((name, self.earlier_values[name]) for name in names))
+        for name in set(names) - set(changed):
+            del self.earlier_values[name]
+            self._culprits.pop(name, None)
+        return changed
 
     def restorations(self) -> list[str]:
         """Return the function calls that end the local settings."""

@@ -11,9 +11,8 @@ Settings matter because applications often use them to select a tenant. They do 
 the search path and the role, which together are the connection's *identity*.
 
 Invariant: a statement runs with the identity that it would have had after real commits, or it is refused. Settings that
-appear in the text of a statement can be restored. But if a stored function changes the identity, the server does not
-reveal whether the change is local, so no statement may follow the next commit. The same goes for a function whose
-source shows that it may give one of the application's variables a local value.
+appear in the text of a statement, or as local ones in the source of a function, can be restored. If anything else
+changes the identity, the server does not reveal whether the change is local, so no statement may follow the commit.
 """
 
 from __future__ import annotations
@@ -26,10 +25,10 @@ from coordlib.databases.postgresql.branch import PostgreSQLBranch
 from coordlib.databases.postgresql.connection import TransactionStatus
 from coordlib.databases.postgresql.local_settings import (
     IDENTITY_SETTINGS,
-    UNSAFE_TRIGGERS,
     SettingChanges,
     StoredFunctions,
     current_values_sql,
+    explain_unsafe_triggers,
     has_deferred_triggers_sql,
 )
 from coordlib.databases.postgresql.protocol import PostgreSQLBase
@@ -37,6 +36,7 @@ from coordlib.databases.postgresql.writes import HAS_FOREIGN_WRITES, TRANSACTION
 from coordlib.databases.sqlalchemy.savepoints import ROLL_BACK_TO_SAVEPOINT, SET_SAVEPOINT
 from coordlib.errors import TransactionRefused, UsageError
 from coordlib.sql.routines import NO_CODE
+from coordlib.sql.settings import UNKNOWN_SETTING, Assignment
 from coordlib.sql.statements import Impact, Statement
 
 __all__ = ["PostgreSQLSavepoint"]
@@ -75,11 +75,13 @@ _BARE_SET_TRANSACTION: Final = Impact.READS | Impact.SETS_TRANSACTION
 _BARE_LOCK_TABLE: Final = Impact.READS | Impact.LOCKS_TABLE
 
 _UNKNOWN_SETTINGS: Final = (
-    "coordlib cannot tell which search path, role or other settings should apply after this session's commit(), "
-    "because they were changed by a stored function or a DO block, under a computed name, or before the transaction "
-    "began. Change them inside the transaction, with SET, SET LOCAL or set_config(). Read any locked tables inside it "
-    "too, because their locks come with local settings"
+    "coordlib cannot tell which settings should apply after this session's commit(), because {}. Use SET, SET LOCAL or "
+    "set_config() inside the transaction, and give each setting a constant name and a single scope"
 )
+_ADOPTED: Final = (
+    "a statement, such as SET LOCAL or a read of a locked table, changed some before the transaction began"
+)
+_CHANGED_IDENTITY: Final = "a stored function or a trigger has changed the search path or the role"
 
 
 class PostgreSQLSavepoint:
@@ -107,18 +109,18 @@ class PostgreSQLSavepoint:
         self._prefetched_rows: Rows = []  # the settings as `begin` has read them, until `_record_settings` takes them
         self._expected_identity: str | None = None  # None if it has to be read again
         self._changed_settings: SettingChanges | None = None  # None until a statement may change a setting
-        self._functions = StoredFunctions(lambda expressions: self._run(f"SELECT {', '.join(expressions)}"))
+        self._functions = StoredFunctions(self._select)
 
         # Settings that cannot be restored are harmless until a commit should have restored them. From then on,
-        # `_has_unknown_settings` is set, and statements are refused. The causes are a stored function that has changed
-        # the identity, `_changed_settings.is_uncertain`, and `_has_adopted_settings`.
-        self._has_unknown_settings = False
+        # `_doubt` gives the cause, and statements are refused.
+        self._doubt = ""
         self._has_adopted_settings = False  # see `adopt`; these cannot be restored by a rollback either
-        self._has_committed_hidden_settings = False  # these refuse statements too, but end with the branch
 
         # Deferred triggers.
-        self._may_have_switched_tenant = False  # whether committed changes may have been made under another tenant
-        self._has_unsafe_triggers = False  # whether that is so, and a written table has deferred triggers
+        self._switched_names: set[str] = set()  # the settings that may have had other values for committed changes
+        self._hidden_values: dict[str, str] = {}  # the hidden local settings of the first commit that had changes
+        self._has_triggers = False  # whether deferred triggers are pending; only known if one of the above has entries
+        self._unsafe_triggers = ""  # the result of `explain_unsafe_triggers`
 
     @property
     def is_in_transaction(self) -> bool:
@@ -171,19 +173,17 @@ class PostgreSQLSavepoint:
 
     def before(self, statement: Statement) -> None:
         """Prepare for one of the application's statements, or refuse it if it could run with the wrong settings."""
-        if self._has_unknown_settings or self._has_committed_hidden_settings:
-            raise TransactionRefused(_UNKNOWN_SETTINGS, reason="unsupported")
+        if self._doubt:
+            raise TransactionRefused(_UNKNOWN_SETTINGS.format(self._doubt), reason="unsupported")
         if self._owes_rollback:
             self.rollback(is_urgent=True)
-        if statement.code != NO_CODE:
-            self._changed_settings = self._changed_settings or SettingChanges()
-            self._changed_settings.note_code(statement)
         # Three kinds of statement must not be preceded by a query for the settings. The first is a rollback to one of
         # the application's savepoints: the database transaction may have failed, and then accepts nothing else.
         if statement.impact & Impact.UNDOES:
             if self._changed_settings:
                 self._changed_settings.note_partial_rollback()
-            return
+            if statement.code == NO_CODE:
+                return
         # The second is SET TRANSACTION on its own, because the isolation level cannot be changed inside a savepoint.
         if not self._has_savepoint and statement.impact == _BARE_SET_TRANSACTION:
             return
@@ -192,23 +192,26 @@ class PostgreSQLSavepoint:
             self._run(SET_SAVEPOINT)
             self._has_savepoint = True
             return
-        if self._expected_identity is not None and not statement.settings:
+        hidden = frozenset() if statement.code == NO_CODE else self._functions.settings_of(statement.code)
+        if self._expected_identity is not None and not (statement.settings or hidden):
             return  # the usual case: the savepoint is set, the identity is known, and no setting will change
-        self._record_settings(statement)
+        self._record_settings(statement, hidden)
 
-    def _record_settings(self, statement: Statement) -> None:
+    def _record_settings(self, statement: Statement, hidden: frozenset[Assignment]) -> None:
         """Set the savepoint if necessary, and record the identity and the values that `statement` will overwrite."""
         if self._prefetched_rows:
             identity, *current_values = self._prefetched_rows.pop()
         else:
             identity, *current_values = self._run(self._read_settings_sql(statement))
         self._has_savepoint = True
-        if statement.settings:
+        if statement.settings or hidden:
             self._changed_settings = self._changed_settings or SettingChanges()
             if self._was_changed_by_function(identity):
-                self._changed_settings.is_uncertain = True
+                self._changed_settings.doubt = _CHANGED_IDENTITY
             self._changed_settings.note(statement, current_values)
-        will_change_identity = any(setting.name in IDENTITY_SETTINGS for setting in statement.settings)
+            self._changed_settings.note_hidden(statement, hidden, self._select)
+        settings = [*statement.settings, *(setting for setting in hidden if setting.is_local)]
+        will_change_identity = any(setting.name in IDENTITY_SETTINGS for setting in settings)
         self._expected_identity = None if will_change_identity else identity
 
     def _was_changed_by_function(self, identity: str) -> bool:
@@ -221,10 +224,8 @@ class PostgreSQLSavepoint:
 
     def has_hidden_settings(self) -> bool:
         """Return True if stored code may have selected a tenant locally since the latest commit."""
-        if self._changed_settings is None:
-            return False
-        self._changed_settings.find_hidden(self._functions)
-        return bool(self._changed_settings.hidden_local_names)
+        changes = self._changed_settings
+        return changes is not None and any(setting.is_local for setting in changes.hidden)
 
     def has_repeatable_reads(self) -> bool:
         if self._isolation is None:
@@ -240,43 +241,45 @@ class PostgreSQLSavepoint:
             keeps_settings: If true, local settings stay in effect until the next commit.
         """
         if self._has_adopted_settings:
-            self._has_unknown_settings = True
+            self._doubt = _ADOPTED
         if not self._has_savepoint:
             return
-        changes = self._changed_settings
-        has_hidden_settings = self.has_hidden_settings()
+        changes = self._changed_settings or SettingChanges()
+        hidden_doubt = "" if keeps_settings else changes.explain_hidden(self._select)
+        hidden_values = changes.settle_hidden(self._select)
         committed_impact = self._committed_impact | impact | self._functions.impact
-        may_have_switched_tenant = self._may_have_switched_tenant
-        restorations = ""
-        if changes:
-            # Deferred triggers for the rows changed so far may run under other settings at the real commit.
-            if committed_impact & Impact.CHANGES and changes.may_select_tenant:
-                may_have_switched_tenant = True
-            # Hidden settings are never restored, so they only endanger the triggers of earlier commits.
-            if self._committed_impact & Impact.CHANGES and changes.hidden:
-                may_have_switched_tenant = True
-            if not keeps_settings:
-                restorations = ", ".join(changes.restorations())
+        # Deferred triggers for the rows changed so far may run under other settings at the real commit.
+        switched_names = set(self._switched_names)
+        if committed_impact & Impact.CHANGES:
+            switched_names |= changes.tenant_names
+        if self._committed_impact & Impact.CHANGES and impact & Impact.CHANGES:
+            switched_names.update(name for name, _ in hidden_values.items() ^ self._hidden_values.items())
+            switched_names.update(name for name, is_local in changes.hidden if not is_local or name == UNKNOWN_SETTING)
+        restorations = "" if keeps_settings else ", ".join(changes.restorations())
 
-        triggers_column = has_deferred_triggers_sql(committed_impact) if may_have_switched_tenant else "NULL"
+        may_affect_triggers = switched_names or hidden_values or self._hidden_values
+        triggers_column = has_deferred_triggers_sql(committed_impact) if may_affect_triggers else "NULL"
         sql = _commit_sql(impact, restorations, triggers_column)
         # Run `sql`. To save a round trip at the vote, the branch adds columns of its own, and removes them again.
         identity, has_triggers = self._branch.select_with_evidence(sql, savepoint="coordlib")
 
         # Record the commit only now, because `sql` fails if a deferred constraint is violated.
-        if self._was_changed_by_function(identity) or (changes and changes.is_uncertain):
-            self._has_unknown_settings = True
+        if self._was_changed_by_function(identity):
+            self._doubt = _CHANGED_IDENTITY
+        self._doubt = hidden_doubt or changes.doubt or self._doubt
+        if not self._committed_impact & Impact.CHANGES:
+            self._hidden_values = hidden_values
         self._committed_impact = committed_impact
-        self._may_have_switched_tenant = may_have_switched_tenant
-        self._has_unsafe_triggers = has_triggers == "true"
-        if changes and not keeps_settings:
-            self._has_committed_hidden_settings |= has_hidden_settings
+        self._switched_names = switched_names
+        self._has_triggers = has_triggers == "true"
+        self._unsafe_triggers = explain_unsafe_triggers(self._select, switched_names) if self._has_triggers else ""
+        if not keeps_settings:
             self._forget_changes()
 
     def rollback(self, *, is_urgent: bool) -> None:
         """Return to the savepoint. Unless `is_urgent`, this is put off until the next statement or the vote."""
         if self._has_adopted_settings:
-            self._has_unknown_settings = True
+            self._doubt = _ADOPTED
         if not self._has_savepoint:
             return
         self._owes_rollback = not is_urgent
@@ -286,22 +289,28 @@ class PostgreSQLSavepoint:
 
     def _forget_changes(self) -> None:
         """Start a new record of changed settings, after a commit or a rollback has ended the local ones."""
-        if self._changed_settings and self._changed_settings.may_select_tenant:
+        if self._changed_settings and self._changed_settings.tenant_names:
             self._expected_identity = None
         self._changed_settings = None
 
     def before_vote(self) -> None:
         """Raise `UsageError` if the real commit could run deferred triggers under the wrong tenant."""
-        if self._owes_rollback:
-            self._branch.defer(ROLL_BACK_TO_SAVEPOINT)  # this is sent together with the vote
-        if self._has_unsafe_triggers:
-            raise UsageError(UNSAFE_TRIGGERS)
+        statements = [ROLL_BACK_TO_SAVEPOINT] if self._owes_rollback else []
+        if self._has_triggers:  # they need the hidden settings back
+            statements += [f"SELECT set_config('{name}', {value}, true)" for name, value in self._hidden_values.items()]
+        if statements:
+            self._branch.defer("; ".join(statements))  # this is sent together with the vote
+        if self._unsafe_triggers:
+            raise UsageError(self._unsafe_triggers)
 
     def is_reusable(self, *, is_rolled_back: bool) -> bool:
         """Return True if the connection has the settings the application expects, now that the branch has ended."""
         # The real rollback has also undone session settings that the application believes it has committed.
         has_lost_settings = is_rolled_back and bool(self._committed_impact & Impact.SETS_SESSION)
-        return not (has_lost_settings or self._has_adopted_settings or self._has_unknown_settings)
+        return not (has_lost_settings or self._has_adopted_settings or self._doubt)
+
+    def _select(self, expressions: list[str]) -> list[str]:
+        return self._run(f"SELECT {', '.join(expressions)}")
 
     def _run(self, sql: str) -> list[str]:
         """Run the statements in `sql`, and return the row that the last one selects."""

@@ -28,7 +28,6 @@ from django.utils.functional import Promise
 from coordlib.api.context.deferral import defer, is_deferring
 from coordlib.api.context.independence import IndependentBlock
 from coordlib.api.context.outages import is_outage
-from coordlib.databases.django.branches import check_deferred_mail
 from coordlib.databases.django.catalogue import DJANGO
 from coordlib.integrations.queues import scope_deferring
 from coordlib.patches import Function, PatchSet, When
@@ -73,10 +72,7 @@ def _wrap_send(send: Function) -> Function:
             path = f"{type(backend).__module__}.{type(backend).__name__}"
             # Django's own SMTP backend needs nothing from the request. Another one may choose its server by the
             # customer (the tenant) that the request is for, and a backend for tests may stand in for such a one.
-            is_self_contained = type(backend) is smtp.EmailBackend
-            if not is_self_contained:
-                check_deferred_mail()
-            defer(f"mail through {path}", publish, is_self_contained=is_self_contained)
+            defer(f"mail through {path}", publish, is_self_contained=type(backend) is smtp.EmailBackend)
         return len(messages)
 
     return send_messages

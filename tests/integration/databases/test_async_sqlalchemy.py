@@ -445,13 +445,14 @@ def test_a_provisional_commit_restores_any_value_of_a_setting(run: Run, value: s
     run(scenario)
 
 
-def test_no_statement_may_follow_the_commit_of_a_tenant_that_a_function_has_chosen(run: Run) -> None:
+def test_a_tenant_that_a_function_has_chosen_ends_at_the_commit(run: Run) -> None:
     async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
-        with pytest.raises(UsageError, match="stored function"):
-            async with cluster.transaction(), rows.engine.connect() as connection:
-                await connection.execute(text("CREATE FUNCTION act() RETURNS text RETURN set_config('a.b', 'c', true)"))
-                await connection.execute(text("SELECT act()"))
-                await connection.commit()
-                await connection.execute(text("SELECT 1"))
+        async with cluster.transaction(), rows.engine.connect() as connection:
+            await connection.execute(text("CREATE FUNCTION act() RETURNS text RETURN set_config('a.b', 'c', true)"))
+            await connection.execute(text("SELECT act()"))
+            await connection.commit()
+            assert await connection.scalar(text("SHOW a.b")) == ""
+            await connection.execute(text("DROP FUNCTION act"))
+            await connection.commit()
 
     run(scenario)

@@ -195,6 +195,24 @@ def session_settings_that_are_hidden(request: Request) -> None:
     request.run("SELECT set_config(lower(%s), 'platform', false)", "App.Tenant")
 
 
+def local_settings_that_are_hidden(request: Request) -> None:
+    for script in (ACT_AS, "SELECT code.indirect() FROM pg_database LIMIT 1", f"DO $$BEGIN {LOCAL}; END$$"):
+        with atomic():
+            request.run(script)
+            request.read_settings()
+        request.read_settings()
+        request.run(script)
+        request.read_settings()
+
+
+def branch_that_is_not_taken(request: Request) -> None:
+    atomic(request.run)("DO $$BEGIN IF false THEN SET LOCAL app.tenant = 'a'; SET app.tenant = 'b'; END IF; END$$")
+
+
+def local_and_then_for_the_session(request: Request) -> None:
+    request.run("SELECT set_config('app.tenant', 'platform', true); SET app.tenant = 'partner'")
+
+
 def transaction_in_atomic_requests(request: Request) -> None:
     def view(request: Request) -> None:
         request.run("SET app.tenant = 'partner'")
@@ -213,6 +231,9 @@ def transaction_in_atomic_requests(request: Request) -> None:
         wrapper_with_a_statement_of_its_own,
         harmless_code,
         session_settings_that_are_hidden,
+        local_settings_that_are_hidden,
+        branch_that_is_not_taken,
+        local_and_then_for_the_session,
         transaction_in_atomic_requests,
         set_local,
         set_local_role,
@@ -279,14 +300,13 @@ def test_a_before_commit_hook_sees_the_local_settings_of_its_own_block(joined: R
     "choose",
     [
         COMPUTED,
-        ACT_AS,
-        "SELECT code.indirect() FROM pg_database LIMIT 1",
-        f"DO $$BEGIN {LOCAL}; END$$",
+        "DO $$BEGIN EXECUTE format('SET LOCAL %s = platform', 'app.tenant'); END$$",
+        f"SELECT set_config('app.tenant', 'partner', false); {LOCAL}",
         f"{LOCAL}; SELECT code.become('partner')",
     ],
 )
 @pytest.mark.parametrize("has_block", [True, False], ids=["block", "autocommit"])
-def test_a_hidden_setting_is_refused_only_if_a_statement_follows_its_block(
+def test_an_unknown_setting_is_refused_only_if_a_statement_follows_its_block(
     joined: Request, choose: str, has_block: bool
 ) -> None:
     def view(request: Request) -> None:
@@ -298,7 +318,8 @@ def test_a_hidden_setting_is_refused_only_if_a_statement_follows_its_block(
         request.read_settings()
 
     joined.serve(view)
-    with pytest.raises(TransactionAborted, match="computed name"):
+    joined.run("SET app.tenant = 'customer'")
+    with pytest.raises(TransactionAborted, match="cannot tell which settings"):
         joined.serve(view_and_middleware)
     assert (joined.seen, sql(connection, "SELECT count(*) FROM django_row")) == ([], [(1,)])
 
@@ -326,40 +347,40 @@ def test_a_local_setting_lasts_in_a_hosted_service(joined: Request) -> None:
     assert joined.seen == [("platform", "coordlib")]
 
 
-def test_a_hook_gets_a_session_setting_from_a_function_and_is_refused_after_a_local_one(joined: Request) -> None:
+def test_a_hook_gets_the_session_setting_of_a_function_but_not_a_local_one(joined: Request) -> None:
     def view(request: Request, script: str) -> None:
         request.run("SELECT code.become('partner')")
         with atomic():
             request.run(script)
             transaction.on_commit(request.read_settings)
 
-    with pytest.raises(TransactionAborted, match="stored function"):
-        joined.serve(lambda request: view(request, ACT_AS))
-    joined.serve(lambda request: view(request, WRITE))
+    with pytest.raises(TransactionAborted, match="computed name"):
+        joined.serve(lambda request: view(request, COMPUTED))
+    joined.serve(lambda request: view(request, ACT_AS))
     until(lambda: joined.seen)
     assert joined.seen == [("partner", "coordlib")]
 
 
 @pytest.mark.parametrize("choose", [LOCAL, ACT_AS])
-def test_mail_is_not_deferred_under_a_local_tenant(joined: Request, choose: str) -> None:
+def test_deferred_mail_keeps_the_local_tenant_under_which_it_was_sent(joined: Request, choose: str) -> None:
     class Backend(locmem.EmailBackend):
         def send_messages(self, messages: Any) -> int:
-            joined.seen += messages
+            joined.read_settings()
             return len(messages)
 
-    def view(request: Request, *, is_in_block: bool) -> None:
+    def view(request: Request, script: str) -> None:
+        request.run("SET app.tenant = 'customer'")
         with atomic():
-            request.run(choose if is_in_block else LOCAL)
-            if is_in_block:
-                Backend().send_messages([message])
+            request.run(script)
+            Backend().send_messages([message])
         Backend().send_messages([message])
 
     message = mail.EmailMessage("receipt", to=["a@example.com"])
-    with pytest.raises(TransactionAborted, match="send the mail in"):
-        joined.serve(lambda request: view(request, is_in_block=True))
-    joined.serve(lambda request: view(request, is_in_block=False))
-    until(lambda: joined.seen)
-    assert len(joined.seen) == 1
+    with pytest.raises(TransactionAborted, match="computed name"):
+        joined.serve(lambda request: view(request, COMPUTED))
+    joined.serve(lambda request: view(request, choose))
+    until(lambda: len(joined.seen) == 2)
+    assert joined.seen == [("platform", "coordlib"), ("customer", "coordlib")]
 
 
 def test_a_block_without_local_settings_costs_no_query(joined: Request, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -487,8 +508,10 @@ def test_a_deferred_trigger_that_would_run_with_other_settings_is_refused(joined
         "SET LOCAL app.tenant = 'platform'; INSERT INTO audit VALUES ('customer')",
         f"SET app.tenant = 'customer'; SET LOCAL lock_timeout = '9s'; {WRITE}",
         "SET LOCAL app.tenant = 'customer'; INSERT INTO invoice DEFAULT VALUES",
+        f"SET LOCAL history.user_id = 7; {WRITE}",
+        f"DO $$BEGIN IF false THEN {LOCAL}; END IF; END$$; {WRITE}",
     ],
-    ids=["another table", "no local tenant", "never deferred"],
+    ids=["another table", "no local tenant", "never deferred", "another variable", "branch not taken"],
 )
 def test_a_deferred_trigger_that_is_not_affected_causes_no_refusal(joined: Request, script: str) -> None:
     def view(request: Request) -> None:
@@ -497,3 +520,31 @@ def test_a_deferred_trigger_that_is_not_affected_causes_no_refusal(joined: Reque
 
     joined.serve(view)
     assert sql(connection, "SELECT tenant FROM audit") == [("customer",)]
+
+
+@pytest.mark.usefixtures("deferred_trigger")
+@pytest.mark.parametrize(
+    ("definition", "body"),
+    [
+        ("CREATE POLICY own ON code.t USING (name = code.who())", "PERFORM FROM code.t"),
+        ("CREATE VIEW code.v AS SELECT code.who()", "PERFORM FROM code.v"),
+        ("ALTER TABLE code.t ALTER name SET DEFAULT code.who()", "INSERT INTO code.t DEFAULT VALUES"),
+        (
+            "CREATE FUNCTION code.f() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM code.who(); RETURN NULL; END';"
+            "CREATE TRIGGER t AFTER UPDATE ON code.t EXECUTE FUNCTION code.f()",
+            "UPDATE code.t SET name = name",
+        ),
+        ("SELECT", "PERFORM current_setting('app.' || 'tenant')"),
+    ],
+    ids=["policy", "view", "default", "trigger", "computed"],
+)
+def test_a_deferred_trigger_that_reads_a_variable_indirectly_is_refused(
+    joined: Request, definition: str, body: str
+) -> None:
+    joined.run(f"""
+        CREATE TABLE code.t (name text); CREATE FUNCTION code.who() RETURNS text RETURN current_setting('app.tenant');
+        CREATE OR REPLACE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN {body}; RETURN NULL; END$$;
+        {definition}
+    """)
+    with pytest.raises(TransactionAborted, match=r"without the value of app\.tenant"):
+        joined.serve(read_after_the_block)

@@ -103,10 +103,9 @@ def test_a_local_role_and_variable_end_at_the_provisional_commit(app: Applicatio
 @pytest.mark.parametrize(
     "choose",
     [
-        "SELECT tenant.choose()",
+        "DO $$BEGIN SET search_path = tenant; END$$",
         "SELECT set_config('app.' || 'tenant', 'ada', true)",
         "SELECT tenant.choose_variable(true)",
-        "DO $$BEGIN SET LOCAL app.tenant = 'ada'; END$$",
     ],
 )
 def test_no_statement_may_follow_the_commit_of_an_unknown_setting(app: Application, choose: str) -> None:
@@ -114,6 +113,15 @@ def test_no_statement_may_follow_the_commit_of_an_unknown_setting(app: Applicati
         session.execute(text(choose))
         save(session, "a")
         save(session, "b")
+
+
+@pytest.mark.parametrize("choose", ["SELECT tenant.choose()", "DO $$BEGIN SET LOCAL search_path = tenant; END$$"])
+def test_a_local_setting_of_stored_code_ends_at_the_provisional_commit(app: Application, choose: str) -> None:
+    with app.committing(), app.session() as session:
+        session.execute(text(choose))
+        save(session, "a")
+        save(session, "b")
+    assert rows(app) == (["a"], ["b"])
 
 
 def test_a_function_is_not_refused_because_of_a_namesake_or_a_session_setting(app: Application) -> None:
@@ -276,9 +284,13 @@ def test_a_deferred_trigger_does_not_run_with_another_search_path(app: Applicati
         connection.execute(LOCAL)
         connection.execute(text("INSERT INTO event VALUES (1)"))
     with pytest.raises(TransactionAborted, match="deferred"), app.committing():
-        for statement in ("INSERT INTO tenant.event VALUES (1)", "SELECT tenant.choose_variable(true)"):
+        for statement in ("INSERT INTO tenant.event VALUES (1)", "SELECT tenant.choose()"):
             with app.engine.begin() as connection:
                 connection.execute(text(statement))
+    with app.committing(), app.engine.begin() as connection:
+        connection.execute(text("SELECT tenant.choose()"))
+        connection.execute(text("INSERT INTO event VALUES (1)"))
+    assert rows(app) == (["audit"], [])
 
 
 def test_a_deferrable_trigger_is_refused_only_after_set_constraints(app: Application) -> None:

@@ -171,7 +171,7 @@ def test_the_settings_that_a_statement_changes_are_recognised(
         ("SELECT now(), count(*), nextval('s'), pg_advisory_lock(1) FROM t", [], []),
         ('SELECT shop."Act"(f(x)) FROM t', ["f", "shop.Act"], []),
         ("SELECT set_config(lower(x), '', false)", [], []),
-        ("SELECT set_config('a.b', '', x > 1)", [], [("a.b", True)]),
+        ("SELECT set_config('a.b', '', x > 1)", [], [("a.b", False), ("a.b", True)]),
         ("DO $$BEGIN UPDATE t SET a.b = 1; RAISE 'SET LOCAL ROLE x'; /* SET ROLE x */ END$$", [], []),
         ("DO $$BEGIN IF x THEN SET LOCAL ROLE x; END IF; RESET a.b; END$$", [], [("a.b", False), ("role", True)]),
         ("DO 'BEGIN PERFORM f(set_config(''a.b'', x, false)); END'", ["f"], [("a.b", False)]),
