@@ -645,13 +645,7 @@ class ServiceBranches:
             if not is_included and branch.has_random_number and not branch.is_decided:
                 yield from self._end_unlisted_gen(branch)
                 return
-            # Stop waiting for participants that are no longer pending, if they may be unable to confirm that. A remote
-            # one may have died. One whose commit has failed may be in a database that an operator has given up.
-            branch.participants = [
-                participant
-                for participant in branch.participants
-                if _bquals_of(participant) & outcome.pending or not (participant.is_remote or branch.is_decided)
-            ]
+            branch.participants = [each for each in branch.participants if _must_wait_for(each, branch, outcome)]
 
         if branch.decision is True or outcome.is_committed is True:
             finished = yield from self._apply_decision_and_report_gen(branch, commit=True)
@@ -787,6 +781,15 @@ def _may_be_prepared_again(gtid: bytes, database_branch: Branch[Any]) -> bool:
         return any(prepared.gtid == gtid and prepared.bqual == bqual for prepared in resource.prepared())
     except Exception:
         return True  # the database may be failing over now, and the recovery search logs the error
+
+
+def _must_wait_for(participant: Participant, branch: ServiceBranch, outcome: LoggedOutcome) -> bool:
+    """Return False if the log shows that a participant of a commit has finished, which it may be unable to confirm."""
+    bquals = _bquals_of(participant)
+    if participant.is_remote:  # its process may have died
+        return not bquals.isdisjoint(outcome.pending)
+    # Once our own commit has failed, another process or an operator may take over, as when the database has moved.
+    return not branch.is_decided or not bquals.isdisjoint(outcome.pending | outcome.missed)
 
 
 def _bquals_of(participant: Participant) -> set[bytes]:

@@ -131,18 +131,24 @@ def test_a_stranger_unpins_a_branch_only_once_its_transaction_has_aborted() -> N
     assert world.forgotten == [(world.gtid, branch.bqual)]
 
 
-def test_a_live_callee_retries_a_commit_until_an_operator_resolves_the_branch(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("is_forgotten", [False, True])
+def test_a_live_callee_retries_a_commit_until_an_operator_resolves_the_branch(
+    monkeypatch: pytest.MonkeyPatch, is_forgotten: bool
+) -> None:
     world = CalleeWorld()
     (branch,) = world.branches
     monkeypatch.setattr(branch, "commit", commit := Mock(side_effect=LookupError("the server is unrelated")))
     world.decide()
     world.inquire()
-    world.sweep_as_stranger(Finish.HAZARD)
+    world.sweep_as_stranger(LookupError("the server is unrelated") if is_forgotten else Finish.HAZARD)
     world.inquire()
-    assert (commit.call_count, world.hooks) == (2, [])
+    assert commit.call_count > 1
+    assert world.hooks == []
     world.resolve_by_hand(branch, Finish.HEURISTIC_COMMIT)
+    if is_forgotten:
+        world.apply(world.agent_session, Transactions.heuristic.encode(world.gtid, branch.bqual, "", "ada"))
     world.inquire()
-    assert (commit.call_count, world.hooks, world.callee.live) == (2, [True], {})
+    assert (world.hooks, world.callee.live) == ([True], {})
 
 
 def test_a_search_leaves_a_branch_that_its_owner_finishes_during_the_pause(monkeypatch: pytest.MonkeyPatch) -> None:
