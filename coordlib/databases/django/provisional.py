@@ -21,16 +21,15 @@ from typing import Final
 
 from coordlib.databases.django.internals import Connection
 from coordlib.databases.postgresql.connection import TransactionStatus
+from coordlib.databases.postgresql.deferred_triggers import explain_unsafe_triggers, has_deferred_triggers_sql
 from coordlib.databases.postgresql.local_settings import (
     SettingChanges,
-    StoredFunctions,
     affects_tenant,
     current_value_sql,
     current_values_sql,
-    explain_unsafe_triggers,
-    has_deferred_triggers_sql,
     read_changed,
 )
+from coordlib.databases.postgresql.stored_functions import StoredFunctions
 from coordlib.sql.routines import NO_CODE
 from coordlib.sql.settings import UNKNOWN_SETTING, Assignment
 from coordlib.sql.statements import Impact, Statement

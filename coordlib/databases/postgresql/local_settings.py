@@ -8,32 +8,23 @@ A *hidden* setting is one that a stored function or a DO block may change. Postg
 variables, nor say whether a value is local, so we read the source of each function before it is called. A hidden local
 setting is then restored like any other. The adapters refuse a statement after the commit if its name is computed, or if
 it has changed and the code may also have set it for the session.
-
-A *deferred trigger* is a constraint trigger that runs at the commit. The real commit runs it with the settings of that
-moment, which may select a different tenant from the one under which the rows were written. The adapters refuse that,
-unless the settings are variables that the trigger cannot read.
 """
 
 from __future__ import annotations
 
-import json
-import re
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
-from coordlib.sql.routines import CONSTRAINTS, NO_CODE, Code, read_code
 from coordlib.sql.settings import UNKNOWN_SETTING, Assignment
-from coordlib.sql.statements import Impact, Statement
+from coordlib.sql.statements import Statement
 
 __all__ = [
     "IDENTITY_SETTINGS",
+    "Select",
     "SettingChanges",
-    "StoredFunctions",
     "affects_tenant",
     "current_value_sql",
     "current_values_sql",
-    "explain_unsafe_triggers",
-    "has_deferred_triggers_sql",
     "read_changed",
 ]
 
@@ -41,68 +32,6 @@ Select = Callable[[list[str]], list[str]]
 """A function that selects one row of expressions on the branch's connection."""
 
 IDENTITY_SETTINGS: Final = ("search_path", "role", "session_authorization")
-
-_WRITTEN_TABLES: Final = "SELECT relation FROM pg_locks WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock'"
-_SOURCE: Final = "CASE prosrc WHEN '' THEN pg_get_functiondef(p.oid) ELSE prosrc END"  # standard SQL has no `prosrc`
-
-# The code that the deferred triggers of the written tables can reach, by following each word that names a function or a
-# table. Reading a table runs its policies and its view's query, and writing it also runs its defaults and triggers.
-_TRIGGER_CODE: Final = rf"""(WITH RECURSIVE code (source) AS (
-    SELECT {_SOURCE} FROM pg_trigger JOIN pg_proc p ON p.oid = tgfoid
-    WHERE tgdeferrable AND NOT tgisinternal AND tgrelid IN ({_WRITTEN_TABLES})
-    UNION SELECT reached FROM code, LATERAL (
-        SELECT ARRAY(SELECT DISTINCT word::name FROM unnest(regexp_split_to_array(lower(source), $$\W+$$)
-            || string_to_array(source, '"')) word) AS words,
-        source ~* $$\m(insert\s+into|merge\s+into|delete\s+from|update\s.*\sset)\M$$ AS writes OFFSET 0
-    ) parsed, LATERAL (
-        SELECT {_SOURCE} FROM pg_proc p WHERE p.oid >= 16384 AND proname = ANY (words)
-        UNION ALL SELECT part FROM pg_class c, LATERAL (
-            SELECT concat(pg_get_expr(polqual, polrelid), ' ', pg_get_expr(polwithcheck, polrelid))
-                FROM pg_policy WHERE polrelid = c.oid
-            UNION ALL SELECT pg_get_ruledef(oid) FROM pg_rewrite WHERE ev_class = c.oid
-            UNION ALL SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef WHERE writes AND adrelid = c.oid
-            UNION ALL SELECT replace(pg_get_triggerdef(oid), ' EXECUTE ', ' ') FROM pg_trigger
-                WHERE writes AND tgrelid = c.oid AND NOT tgisinternal
-        ) parts (part) WHERE c.oid >= 16384 AND relname = ANY (words)
-    ) found (reached)
-) SELECT lower(coalesce(string_agg(source, ' '), '')) FROM code)"""
-# Code that may read any variable, because it computes a statement or the variable's name.
-_COMPUTED_READ: Final = re.compile(r"\b(execute|spi_exec\w*)\b|current_setting\s*\((?!\s*'[\w.]+'(::text)?\s*[,)])")
-
-# The distinct bodies of the functions with a name, as a JSON array. Lower ids belong to PostgreSQL's own functions.
-_SOURCES: Final = (
-    f"(SELECT coalesce(json_agg(source), '[]')::text FROM (SELECT {_SOURCE} AS source "
-    "FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace "
-    "WHERE p.oid >= 16384 AND proname = {name}::name AND ({schema} IN ('', 'pg_temp') OR nspname = {schema}::name) "
-    "GROUP BY 1) sources)"
-)
-_COLUMNS_MAX: Final = 1000  # PostgreSQL allows 1,664 in a query
-
-
-def has_deferred_triggers_sql(impact: Impact) -> str:
-    """
-    Return an expression that is 'true' if statements with `impact` wrote to a table with deferred triggers.
-
-    It is NULL if the database has no such triggers at all.
-    """
-    column = "condeferrable" if Impact.SETS_CONSTRAINTS in impact else "condeferred"
-    triggers = f"SELECT FROM pg_constraint WHERE contype = 't' AND {column}"
-    # CASE usually avoids reading pg_locks.
-    return f"CASE WHEN EXISTS ({triggers}) THEN (EXISTS ({triggers} AND conrelid IN ({_WRITTEN_TABLES})))::text END"
-
-
-def explain_unsafe_triggers(select: Select, names: Collection[str]) -> str:
-    """Given that deferred triggers are pending, say why they cannot run with other values for `names`, or return ""."""
-    if names and all("." in name for name in names):
-        (code,) = select([_TRIGGER_CODE])
-        names = [name for name in names if name in code or _COMPUTED_READ.search(code)]
-    if not names:
-        return ""
-    settings = ", ".join(sorted(name or "a setting with a computed name" for name in names))
-    return (
-        "the transaction has written to a table with deferred constraint triggers, which would run without the value "
-        f"of {settings} that applied when the application committed. Make those triggers NOT DEFERRABLE"
-    )
 
 
 def read_changed(select: Select, values: Iterable[tuple[str, str]]) -> dict[str, str]:
@@ -121,48 +50,6 @@ def read_changed(select: Select, values: Iterable[tuple[str, str]]) -> dict[str,
 def current_values_sql(statement: Statement) -> list[str]:
     """Return an expression for each setting that `statement` changes, which selects its value as an SQL literal."""
     return [current_value_sql(setting.name) for setting in statement.settings]
-
-
-class StoredFunctions:
-    """
-    The stored functions that one branch has called. Each is read from the server once.
-
-    A name without a schema stands for the functions of that name in every schema, because the search path may be
-    different at the next call.
-
-    Attributes:
-        settings: All settings that the code given to `settings_of` may have changed.
-    """
-
-    def __init__(self, select: Select) -> None:
-        self.settings: set[Assignment] = set()
-        self._select = select
-        self._code: dict[str, Code] = {}
-
-    @property
-    def impact(self) -> Impact:
-        """`SETS_CONSTRAINTS` if that code may have deferred a trigger."""
-        return Impact.SETS_CONSTRAINTS if CONSTRAINTS in self.settings else Impact.NONE
-
-    def settings_of(self, code: Code) -> frozenset[Assignment]:
-        """Return the settings for `affects_tenant` that `code` or its calls may change. This may run queries."""
-        visited: set[str] = set()
-        while names := sorted(code.calls - visited)[:_COLUMNS_MAX]:
-            self._read([name for name in names if name not in self._code])
-            visited.update(names)
-            for name in names:
-                code = code.union(self._code[name])
-        self.settings |= code.settings
-        return frozenset(setting for setting in code.settings if affects_tenant(setting.name))
-
-    def _read(self, names: list[str]) -> None:
-        if not names:
-            return
-        for name, sources in zip(names, self._select([_sources_sql(name) for name in names]), strict=True):
-            code = NO_CODE
-            for source in json.loads(sources):
-                code = code.union(read_code(source))
-            self._code[name] = code
 
 
 class SettingChanges:
@@ -274,16 +161,6 @@ def current_value_sql(name: str) -> str:
 def affects_tenant(name: str) -> bool:
     """Return True if a setting may select a tenant or is the time zone, or if its name is not known."""
     return _may_select_tenant(name) or name in ("timezone", UNKNOWN_SETTING)
-
-
-def _sources_sql(qualified_name: str) -> str:
-    qualifiers, _, name = qualified_name.rpartition(".")
-    _, _, schema = qualifiers.rpartition(".")  # the name of the database may come first
-    return _SOURCES.format(name=_literal(name), schema=_literal(schema))
-
-
-def _literal(text: str) -> str:
-    return "E'" + text.replace("\\", "\\\\").replace("'", "''") + "'"
 
 
 def _may_select_tenant(name: str) -> bool:

@@ -23,15 +23,14 @@ from typing import Any, ClassVar, Final
 from coordlib.databases.flows import Rows
 from coordlib.databases.postgresql.branch import PostgreSQLBranch
 from coordlib.databases.postgresql.connection import TransactionStatus
+from coordlib.databases.postgresql.deferred_triggers import explain_unsafe_triggers, has_deferred_triggers_sql
 from coordlib.databases.postgresql.local_settings import (
     IDENTITY_SETTINGS,
     SettingChanges,
-    StoredFunctions,
     current_values_sql,
-    explain_unsafe_triggers,
-    has_deferred_triggers_sql,
 )
 from coordlib.databases.postgresql.protocol import PostgreSQLBase
+from coordlib.databases.postgresql.stored_functions import StoredFunctions
 from coordlib.databases.postgresql.writes import HAS_FOREIGN_WRITES, TRANSACTION_NUMBER
 from coordlib.databases.sqlalchemy.savepoints import ROLL_BACK_TO_SAVEPOINT, SET_SAVEPOINT
 from coordlib.errors import TransactionRefused, UsageError
