@@ -21,28 +21,28 @@ __all__ = ["explain_unsafe_triggers", "has_deferred_triggers_sql"]
 _WRITTEN_TABLES: Final = "SELECT relation FROM pg_locks WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock'"
 
 # The code that the deferred triggers of the written tables can reach, by following each word that names a function or a
-# table. Reading a table runs its policies and its view's query, and writing it also runs its defaults and triggers.
+# table. Reading a table runs its policies and its view's query.
 _TRIGGER_CODE: Final = rf"""(WITH RECURSIVE code (source) AS (
     SELECT {FUNCTION_SOURCE} FROM pg_trigger JOIN pg_proc p ON p.oid = tgfoid
     WHERE tgdeferrable AND NOT tgisinternal AND tgrelid IN ({_WRITTEN_TABLES})
     UNION SELECT reached FROM code, LATERAL (
         SELECT ARRAY(SELECT DISTINCT word::name FROM unnest(regexp_split_to_array(lower(source), $$\W+$$)
-            || string_to_array(source, '"')) word) AS words,
-        source ~* $$\m(insert\s+into|merge\s+into|delete\s+from|update\s.*\sset)\M$$ AS writes OFFSET 0
+            || string_to_array(source, '"')) word) AS words OFFSET 0
     ) parsed, LATERAL (
         SELECT {FUNCTION_SOURCE} FROM pg_proc p WHERE p.oid >= 16384 AND proname = ANY (words)
         UNION ALL SELECT part FROM pg_class c, LATERAL (
             SELECT concat(pg_get_expr(polqual, polrelid), ' ', pg_get_expr(polwithcheck, polrelid))
                 FROM pg_policy WHERE polrelid = c.oid
             UNION ALL SELECT pg_get_ruledef(oid) FROM pg_rewrite WHERE ev_class = c.oid
-            UNION ALL SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef WHERE writes AND adrelid = c.oid
-            UNION ALL SELECT replace(pg_get_triggerdef(oid), ' EXECUTE ', ' ') FROM pg_trigger
-                WHERE writes AND tgrelid = c.oid AND NOT tgisinternal
         ) parts (part) WHERE c.oid >= 16384 AND relname = ANY (words)
     ) found (reached)
 ) SELECT lower(coalesce(string_agg(source, ' '), '')) FROM code)"""
-# Code that may read any variable, because it computes a statement or the variable's name.
-_COMPUTED_READ: Final = re.compile(r"\b(execute|spi_exec\w*)\b|current_setting\s*\((?!\s*'[\w.]+'(::text)?\s*[,)])")
+_MAY_READ_ANY_VARIABLE: Final = re.compile(
+    r"\b(execute|spi_exec\w*)\b"  # a computed statement
+    r"|current_setting\s*\((?!\s*'[\w.]+'(::text)?\s*[,)])"  # a computed name
+    # A write also runs defaults, constraints, cascades and further triggers.
+    r"|\b((insert|merge)\s+into|delete\s+from|update\s[^;]*\sset)\b"
+)
 
 
 def has_deferred_triggers_sql(impact: Impact) -> str:
@@ -61,7 +61,7 @@ def explain_unsafe_triggers(select: Select, names: Collection[str]) -> str:
     """Given that deferred triggers are pending, say why they cannot run with other values for `names`, or return ""."""
     if names and all("." in name for name in names):
         (code,) = select([_TRIGGER_CODE])
-        names = [name for name in names if name in code or _COMPUTED_READ.search(code)]
+        names = [name for name in names if name in code or _MAY_READ_ANY_VARIABLE.search(code)]
     if not names:
         return ""
     settings = ", ".join(sorted(name or "a setting with a computed name" for name in names))

@@ -33,6 +33,9 @@ Select = Callable[[list[str]], list[str]]
 
 IDENTITY_SETTINGS: Final = ("search_path", "role", "session_authorization")
 
+_ADMINISTRATIVE_MODULES: Final = ("auto_explain.", "pg_stat_statements.", "pgaudit.", "plpgsql.")
+"""Their settings select no tenant, and an ordinary role could not restore them after a privileged function."""
+
 
 def read_changed(select: Select, values: Iterable[tuple[str, str]]) -> dict[str, str]:
     """Given pairs of a setting's name and an SQL literal, return the present values of those that differ from it."""
@@ -165,4 +168,4 @@ def affects_tenant(name: str) -> bool:
 
 def _may_select_tenant(name: str) -> bool:
     # PostgreSQL requires a dot in the name of an application's variable, as in `app.tenant`.
-    return name in IDENTITY_SETTINGS or "." in name
+    return name in IDENTITY_SETTINGS or ("." in name and not name.startswith(_ADMINISTRATIVE_MODULES))

@@ -508,10 +508,9 @@ def test_a_deferred_trigger_that_would_run_with_other_settings_is_refused(joined
         "SET LOCAL app.tenant = 'platform'; INSERT INTO audit VALUES ('customer')",
         f"SET app.tenant = 'customer'; SET LOCAL lock_timeout = '9s'; {WRITE}",
         "SET LOCAL app.tenant = 'customer'; INSERT INTO invoice DEFAULT VALUES",
-        f"SET LOCAL history.user_id = 7; {WRITE}",
         f"DO $$BEGIN IF false THEN {LOCAL}; END IF; END$$; {WRITE}",
     ],
-    ids=["another table", "no local tenant", "never deferred", "another variable", "branch not taken"],
+    ids=["another table", "no local tenant", "never deferred", "branch not taken"],
 )
 def test_a_deferred_trigger_that_is_not_affected_causes_no_refusal(joined: Request, script: str) -> None:
     def view(request: Request) -> None:
@@ -523,12 +522,22 @@ def test_a_deferred_trigger_that_is_not_affected_causes_no_refusal(joined: Reque
 
 
 @pytest.mark.usefixtures("deferred_trigger")
+def test_a_deferred_trigger_that_only_checks_rows_does_not_depend_on_a_variable(joined: Request) -> None:
+    body = "IF (SELECT count(*) FROM audit) > 0 THEN RAISE 'unbalanced'; END IF; RETURN NULL;"
+    joined.run(f"CREATE OR REPLACE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN {body} END$$")
+    joined.serve(read_after_the_block)
+    joined.run("INSERT INTO audit VALUES ('x')")
+    with pytest.raises(TransactionAborted, match="a trigger or a function in the database reported an error"):
+        joined.serve(read_after_the_block)
+
+
+@pytest.mark.usefixtures("deferred_trigger")
 @pytest.mark.parametrize(
     ("definition", "body"),
     [
         ("CREATE POLICY own ON code.t USING (name = code.who())", "PERFORM FROM code.t"),
         ("CREATE VIEW code.v AS SELECT code.who()", "PERFORM FROM code.v"),
-        ("ALTER TABLE code.t ALTER name SET DEFAULT code.who()", "INSERT INTO code.t DEFAULT VALUES"),
+        ("CREATE DOMAIN code.d text DEFAULT code.who(); ALTER TABLE code.t ADD d code.d", "INSERT INTO code.t SELECT"),
         (
             "CREATE FUNCTION code.f() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM code.who(); RETURN NULL; END';"
             "CREATE TRIGGER t AFTER UPDATE ON code.t EXECUTE FUNCTION code.f()",
