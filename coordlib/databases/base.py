@@ -160,11 +160,13 @@ class BranchBase(Branch[C], Generic[R, C]):
         connection: The connection for the application's statements.
         database: The database that a server has reported when the branch began.
         has_notified: Whether the text of a statement has shown a NOTIFY. Only PostgreSQL has that.
+        has_only_read: Whether an ORM has seen from the text of all statements that they change nothing.
     """
 
     resource: R
     database: DatabaseName
     has_notified = False
+    has_only_read = False
 
     OPTIONS: ClassVar[tuple[str, ...]] = ()
     """

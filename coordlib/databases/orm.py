@@ -214,8 +214,9 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
         """Wrap a prepare or a one-phase commit. Check the ORM's state first, and give up the branch after an error."""
         try:
             self._check()
-            if self._branch is not None and Impact.NOTIFIES in self._history:
-                self._branch.has_notified = True
+            if self._branch is not None:
+                self._branch.has_notified |= Impact.NOTIFIES in self._history
+                self._branch.has_only_read = self.has_only_read
             if self.is_callee and self._has_used_advisory_locks:
                 # A callee gives its connection back when it votes, so the next request would inherit any advisory lock
                 # that is still held. This call makes the prepare fail in that case: it takes each such lock for the

@@ -67,7 +67,7 @@ If the application ends the transaction in SQL, its next statement begins anothe
 
 # Four columns: the value of `_BRANCH_SETTING`, the transaction number if there is one, the timeline and the LSN. The
 # caller supplies the last two, by putting `WAL_COLUMNS` or `NO_WAL_COLUMNS` in place of %s.
-_BRANCH_COLUMNS: Final = f"current_setting('{_BRANCH_SETTING}', true), {TRANSACTION_NUMBER}, %s"
+_BRANCH_COLUMNS: Final = f"current_setting('{_BRANCH_SETTING}', true), pg_current_xact_id_if_assigned()::text, %s"
 # Takes each advisory lock of the session again at transaction level, and selects the isolation level and their count.
 # Reading pg_locks covers every way of writing a key, without parsing the application's SQL.
 # pg_locks shows a 64-bit key in two halves with objsubid 1, and a pair of 32-bit keys with objsubid 2.
@@ -342,6 +342,20 @@ class _Branch(BranchBase[PostgreSQLBranchOwner, Any]):
             raise self._rolled_back_error(RELEASED_EARLY)
         return self._pack_evidence(xid, timeline)
 
+    def _find_writes_gen(self, *, counts_notify: bool) -> Flow[bytes | None]:
+        """
+        Like `_check_and_read_evidence_gen`, but also count the writes that take no transaction number, and assign one.
+
+        The branch then tries to prepare, which the server refuses, instead of committing before the decision. Looking
+        for such writes is slow to plan, so it has a query of its own, which a branch with a number does not need.
+        """
+        evidence = yield from self._check_and_read_evidence_gen()
+        is_notifying = counts_notify and self.has_notified
+        if evidence is not None or (self.has_only_read and not is_notifying):
+            return evidence
+        self._deferred_sql = "SELECT pg_current_xact_id()" if is_notifying else f"SELECT {TRANSACTION_NUMBER}"
+        return (yield from self._check_and_read_evidence_gen())
+
     def _rolled_back_error(self, problem: str) -> BranchFailed:
         """Return the exception to raise after the branch has been rolled back because of `problem`."""
         name = self.resource.name
@@ -391,13 +405,8 @@ class _Branch(BranchBase[PostgreSQLBranchOwner, Any]):
             release_savepoint = f"RELEASE SAVEPOINT {self._evidence_savepoint}"
             preamble = self._prepend_deferred_sql(f"{release_savepoint}; SELECT {self._renew_timeout_sql()}")
         else:
-            evidence = yield from self._check_and_read_evidence_gen()
+            evidence = yield from self._find_writes_gen(counts_notify=True)
             preamble = "SELECT"  # PostgreSQL accepts a SELECT without columns
-        if evidence is None and self.has_notified:
-            # A commit would send the notification before the decision. With a transaction number, the branch tries to
-            # prepare instead, which the server refuses unless the NOTIFY has been rolled back.
-            self._deferred_sql = "SELECT pg_current_xact_id()"
-            evidence = yield from self._check_and_read_evidence_gen()
         if evidence is None:  # the branch has neither written nor locked a row
             # Only a commit validates the reads of a serializable transaction, so a rollback would not do.
             yield from self._commit_unprepared_gen(has_written=False)
@@ -442,7 +451,7 @@ class _Branch(BranchBase[PostgreSQLBranchOwner, Any]):
     # -- committing and rolling back
 
     def _commit_one_phase_gen(self) -> Flow[None]:
-        evidence = yield from self._check_and_read_evidence_gen()
+        evidence = yield from self._find_writes_gen(counts_notify=False)
         yield from self._commit_unprepared_gen(has_written=evidence is not None)
 
     def _commit_unprepared_gen(self, *, has_written: bool) -> Flow[None]:
