@@ -148,7 +148,10 @@ def test_one_thread_sends_each_phase_to_all_servers_before_it_waits(
     if kind == "sqlalchemy" and writes:  # the provisional commit has read the evidence
         expected += [vote, vote, "answer", "answer"]
     else:
-        expected += ["SELECT", "SELECT", "answer", vote, "answer", vote, "answer", "answer"]
+        expected += ["SELECT", "SELECT", "answer"]
+        if kind == "psycopg" and not writes:  # the search for writes to foreign tables
+            expected += ["SELECT", "answer", "SELECT", "answer"]
+        expected += [vote, "answer", vote, "answer", "answer"]
     if writes:
         expected += ["COMMIT", "COMMIT", "answer", "answer"]
     assert steps == expected
