@@ -39,7 +39,7 @@ from coordlib.patches.thread_pools import PoolJob, Submitter, running_job
 from coordlib.sql.statements import Dialect, Impact, Statement
 from coordlib.txn.orms import CurrentTransaction, DatabaseName
 
-__all__ = ["MISSES_COMMIT", "OutsideConnection", "beside_batch", "note_statement", "reads_rows", "refusal"]
+__all__ = ["OutsideConnection", "beside_batch", "note_statement", "refusal"]
 
 log = logging.getLogger("coordlib")
 
@@ -64,7 +64,7 @@ _NOT_UNDERSTOOD: Final = (1064, 1193)
 _databases: Final[WeakKeyDictionary[object, DatabaseName | None]] = WeakKeyDictionary()
 """The answers to those queries, by the driver's connection."""
 
-MISSES_COMMIT: Final = (
+_MISSES_COMMIT: Final = (
     "a replica, or a second engine or alias for the database, cannot see the rows that have just been committed, "
     "because a commit is only provisional until the distributed transaction ends. Read through the one that has "
     "written. In a router, begin db_for_read() or get_bind() with `if cluster.in_transaction(): return primary`. If "
@@ -86,10 +86,6 @@ def refusal(transaction: CurrentTransaction | None, why: str, reason: RefusalRea
         return job.refuse("a session or connection")
     log.warning("refused because of another transaction: %s", why, extra={"event": "transaction.refused"})
     return UsageError(why)
-
-
-def reads_rows(statement: Statement) -> bool:
-    return not (statement.impact & _READS_NO_ROWS or statement.is_only_set)  # SET TRANSACTION may still follow a SET
 
 
 def note_statement(transaction: CurrentTransaction, engine: object, address: object, statement: Statement) -> None:
@@ -146,7 +142,7 @@ class OutsideConnection(NamedTuple):
         if misses_writes and Impact.RELEASES_ADVISORY not in impact:
             raise refuse()
         if self._misses_commit(transaction, statement):
-            raise transaction.refuse("missed-write", MISSES_COMMIT)
+            raise transaction.refuse("missed-write", _MISSES_COMMIT)
         if impact & Impact.ADVISORY_LOCK:  # it acquires or releases one
             # The transaction tracks these locks, because releasing one before the commit may be unsafe.
             transaction.before_lock_statement(statement, self.dbapi_connection)
@@ -160,7 +156,9 @@ class OutsideConnection(NamedTuple):
 
     def _misses_commit(self, transaction: CurrentTransaction | Submitter, statement: Statement) -> bool:
         """Return True if a statement would read a database, or its replica, without a provisionally committed write."""
-        if not (transaction.is_open and transaction.written_databases and reads_rows(statement)):
+        if not (transaction.is_open and transaction.written_databases):
+            return False
+        if statement.impact & _READS_NO_ROWS or statement.is_only_set:  # SET TRANSACTION may still follow a SET
             return False
         database = self._reached_database()
         return database is not None and transaction.has_committed_writes(database)

@@ -15,10 +15,9 @@ from typing import Final
 
 from coordlib.databases.django.internals import Connection
 from coordlib.databases.django.provisional import ProvisionalCommits
-from coordlib.databases.django.registered import AliasResource, attached, watching_driver
+from coordlib.databases.django.registered import AliasResource, watching_driver
 from coordlib.databases.django.tenants import SettingsRecorder
 from coordlib.databases.orm import Ending, OrmBranch, connect_within
-from coordlib.databases.outside import MISSES_COMMIT, reads_rows
 from coordlib.errors import TransactionAborted, UsageError
 from coordlib.operations.request import Do
 from coordlib.sql.statements import PLAIN_READ, Impact, Statement
@@ -112,20 +111,8 @@ class DjangoBranch(OrmBranch[AliasResource]):
         if statement is not PLAIN_READ:
             self._note_impact(statement)
         if self._transaction_at_begin.is_callee:
-            self._check_other_aliases(statement)
             self._latest_statement = statement
             self.commits.before(statement)
-
-    def _check_other_aliases(self, statement: Statement) -> None:
-        """Refuse a read that would miss what has been committed through another alias for the same database."""
-        transaction = self._transaction
-        others = transaction.written_databases.keys() - {self.resource.alias}
-        if not others or self._branch is None or Impact.WRITES in statement.impact or not reads_rows(statement):
-            return
-        for resource in attached.copy():
-            other = transaction.find_branch(resource) if resource.alias in others else None
-            if isinstance(other, DjangoBranch) and other.has_committed_writes(self._branch.database):
-                raise transaction.refuse("missed-write", MISSES_COMMIT)
 
     def _before_final_sql(self, sql: object) -> None:
         """Record a statement again if an `execute_wrapper` has altered what it does to the settings."""

@@ -241,18 +241,6 @@ def test_a_django_callee_cannot_read_a_second_alias_of_its_database_after_a_comm
         services.call(cluster, lambda _: (write(), read()))
 
 
-def test_a_registered_alias_of_the_same_database_is_refused_only_after_a_commit(
-    cluster: coordlib.Cluster, register: Callable[..., Django]
-) -> None:
-    register()
-    register("replica")
-    with pytest.raises(TransactionAborted, match=ADVICE), cluster.transaction():
-        services.call(cluster, lambda _: (write(), read()))
-    with cluster.transaction():
-        services.call(cluster, atomic(lambda _: (write(), read())))
-    assert sql(connection, "SELECT name FROM django_row") == [("a",)]
-
-
 @only_postgresql
 @pytest.mark.usefixtures("router")
 def test_a_django_callee_can_read_a_replica_while_its_own_transaction_is_open(cluster: coordlib.Cluster) -> None:
