@@ -1,4 +1,4 @@
-# Each target installs the packages that it needs into .venv, so you only need Python 3.11 or later and make.
+# Each target installs the packages that it needs into .venv, so you only need Python 3.14 or later and make.
 # `make help` prints the comments that begin with two hashes. docs/internals/testing.md describes the test targets.
 PYTHON ?= python3
 VENV := .venv
@@ -207,7 +207,7 @@ build/orm-suites/%/.unpacked: | $(VENV)/.created
 # ARGS="--round-trip-ms 1 --sync-ms 4 lock". ARGS="--publish readme" updates only the README's rows. Publishing needs
 # etcd 3.5 or later first on the PATH.
 SYSTEM_PYTHON = $(shell PATH=$$(getconf PATH) command -v python3)
-BENCH_PYTHON ?= $(shell $(SYSTEM_PYTHON) -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null \
+BENCH_PYTHON ?= $(shell $(SYSTEM_PYTHON) -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null \
 	&& echo $(SYSTEM_PYTHON) || echo $(PYTHON))
 BENCH_VENV = build/bench-$(subst /,-,$(BENCH_PYTHON))
 bench: ## Compare coordlib with etcd, PostgreSQL, Redis and ZooKeeper, in about 35 minutes
@@ -235,7 +235,7 @@ UPGRADE ?= --upgrade
 GROUPS := test-integrations test-servers lint release maintenance docs
 update-pins: | $(VENV)/.created ## Pin the newest version of every package in constraints.txt
 	$(PY) -m pip install --quiet --constraint constraints.txt uv
-	echo '--editable .' | $(PY) -m uv pip compile --quiet --universal --python-version 3.11 --no-annotate $(UPGRADE) \
+	echo '--editable .' | $(PY) -m uv pip compile --quiet --universal --python-version 3.14 --no-annotate $(UPGRADE) \
 		--all-extras $(addprefix --group ,$(GROUPS)) --no-emit-package coordlib \
 		--custom-compile-command "make update-pins" --output-file constraints.txt pyproject.toml -
 
@@ -249,8 +249,8 @@ INSTALL := PIP_CONSTRAINT=constraints.txt PIP_BUILD_CONSTRAINT=constraints.txt $
 
 # Each of these rules creates its marker file last, so that an interrupted installation is repeated.
 $(VENV)/.created:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
-		|| { echo "coordlib needs Python 3.11 or later. Choose one, as in: make PYTHON=python3.13 test" >&2; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14))' \
+		|| { echo "coordlib needs Python 3.14 or later. Choose one, as in: make PYTHON=python3.15 test" >&2; exit 1; }
 	$(PYTHON) -m venv $(VENV)
 	@touch $@
 

@@ -78,7 +78,7 @@ class RedisServer(DatabaseServer):
         try:
             with redis.Redis.from_url(f"redis://{HOST}:{self.port}", socket_timeout=1) as client:
                 return dict(client.info())
-        except (redis.ConnectionError, redis.TimeoutError):
+        except redis.ConnectionError, redis.TimeoutError:
             return {}
 
 

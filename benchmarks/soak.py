@@ -107,7 +107,7 @@ def _repeat(per_second: float, operation: Callable[[int], object], stop: Event) 
             break
         try:
             operation(number)
-        except (coordlib.NoQuorum, coordlib.IndeterminateError):
+        except coordlib.NoQuorum, coordlib.IndeterminateError:
             failed += 1  # a busy machine causes elections
     return number, failed
 

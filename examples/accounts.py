@@ -69,7 +69,7 @@ def serve(accounts: coordlib.types.Aggregates[Account], name: str, amount: int) 
     try:
         with accounts.edit(name) as account:
             account.withdraw(amount)
-    except (ValueError, coordlib.VersionConflict):
+    except ValueError, coordlib.VersionConflict:
         pass  # there is not enough money, or another worker was faster
 
 

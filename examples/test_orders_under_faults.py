@@ -77,7 +77,7 @@ def careful_shop(cluster: coordlib.Cluster, name: str, warehouse: Warehouse) -> 
             with cluster.lock("stock", timeout=5) as grant:
                 left = warehouse.read(token=grant.token)
                 warehouse.sell(name, left - 1, token=grant.token)
-        except (coordlib.CoordError, StaleToken):
+        except coordlib.CoordError, StaleToken:
             pass
         time.sleep(0.2)
 

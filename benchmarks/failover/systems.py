@@ -26,7 +26,7 @@ from examples.demo.hosts import member_pids
 
 __all__ = ["SYSTEMS", "System"]
 
-_Deployments = Generator[Deployment, None, None]
+_Deployments = Generator[Deployment]
 
 
 def _pids(servers: Sequence[DatabaseServer]) -> list[int]:

@@ -141,7 +141,7 @@ def _expiry_ms(text: str) -> int:
             expiry = now + timedelta(**{_UNITS[unit]: int(amount)})
         else:
             expiry = datetime.fromisoformat(text)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         expiry = None
     if expiry is None or expiry.tzinfo is None:
         raise UsageError(

@@ -190,7 +190,7 @@ class Timing:
         """Build a `Timing` from the public settings, whose times are in seconds."""
         try:
             low, high = election_timeout
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise ConfigError(
                 f"election_timeout must be a pair (lowest, highest) in seconds; got {election_timeout!r}"
             ) from None

@@ -126,7 +126,7 @@ def _measuring_pool_wait(request: aiohttp.ClientRequest, call: ExportedCall) -> 
     timer = loop.call_later(_POOL_POLL_SECONDS, poll)
     try:
         yield
-    except (TimeoutError, asyncio.CancelledError):
+    except TimeoutError, asyncio.CancelledError:
         if request.response is None:
             note_pool_wait(call, has_given_up=True)
         raise

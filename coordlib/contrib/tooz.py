@@ -112,7 +112,7 @@ class ToozLock(locking.Lock):
     def release(self) -> bool:
         try:
             self._held.pop(0).release()
-        except (IndexError, coordlib.LockLost, coordlib.ClusterClosed):  # IndexError means that it is not held
+        except IndexError, coordlib.LockLost, coordlib.ClusterClosed:  # IndexError means that it is not held
             return False
         return True
 

@@ -286,7 +286,7 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         if (idle := self._idle.take()) is not None:
             try:
                 return self._hand_over(idle, use)
-            except (self._lost_error_class, ReadOnlyServer):
+            except self._lost_error_class, ReadOnlyServer:
                 # The other idle connections are older, so they probably have the same problem. Trying each one in turn
                 # could take a long time.
                 self._idle.clear()
@@ -305,7 +305,7 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         """Call `use`, which takes over the connection. If it raises, close the connection or return it to the pool."""
         try:
             return use(connection)
-        except (ResourceBusy, ConnectedTooLate):
+        except ResourceBusy, ConnectedTooLate:
             # The connection is healthy. Keep it, because opening another one may be slow.
             self._idle.give(connection)
             raise

@@ -133,7 +133,7 @@ async def _arun_in_thread(
         loop = asyncio.new_event_loop()
         task = loop.create_task(arun(driver, operation))
         loop_finished = start_thread(run_loop, "coordlib-io")
-    except (OSError, RuntimeError):
+    except OSError, RuntimeError:
         # No descriptors or threads are left. Run the operation in this task instead, because it still has to clean up.
         return await arun(driver, operation)
     with suppress(TimeoutError):
@@ -215,7 +215,7 @@ def _abandon(driver: RequestDriver, operation: OpGen[Any]) -> None:
             driver.submit(step)
             step = operation.send(b"")
         operation.close()
-    except (StopIteration, asyncio.CancelledError):
+    except StopIteration, asyncio.CancelledError:
         pass
 
 

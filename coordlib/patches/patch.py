@@ -140,7 +140,7 @@ class Patch:
             owner = import_module(self.module)
             for name in owner_path:
                 owner = getattr(owner, name)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             self._reject("it does not exist")
             return None
         if self in _installed or not self.fits(owner):

@@ -84,7 +84,7 @@ class EtcdServer(DatabaseServer):
             with closing(HTTPConnection("127.0.0.1", self._metrics_port, timeout=1)) as connection:
                 connection.request("GET", "/metrics")
                 return f"\n{metric} 1\n".encode() in connection.getresponse().read()
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return False
 
 

@@ -165,7 +165,7 @@ class LeftoverReleaser:
             self._release(claims & self._claims())
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_teardown(self) -> Generator[None, None, None]:
+    def pytest_runtest_teardown(self) -> Generator[None]:
         try:
             return (yield)
         finally:

@@ -63,7 +63,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 @pytest.hookimpl(wrapper=True)  # run before plugins such as pytest-django import the application
-def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None, None, None]:
+def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None]:
     """With --coordlib-local, replace the cluster that the environment configures with one in a temporary directory."""
     if early_config.known_args_namespace.coordlib_local:
         from coordlib.config.sources import NOT_WITH_LOCAL_DIR

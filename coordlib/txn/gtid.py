@@ -276,7 +276,7 @@ def _to_base32(data: bytes) -> str:
 def _from_base32(text: str) -> bytes | None:
     try:
         data = base64.b32hexdecode(text + "=" * (-len(text) % 8))
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         return None
     return data if _to_base32(data) == text else None  # coordlib only writes the canonical encoding
 
@@ -359,7 +359,7 @@ def parse_postgresql_gid(cluster: bytes, gid: str) -> tuple[bytes, bytes] | None
         return None
     try:
         gtrid, qualifier = (base64.b64decode(part, validate=True).decode("ascii") for part in parts[1:])
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         return None
     gtid = parse_gtrid(cluster, gtrid)
     bqual = parse_bqual(qualifier)

@@ -124,7 +124,7 @@ def retry_unfinished_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bo
                 participants = [participant for participant in participants if not isinstance(participant, Callee)]
             if not participants:
                 return True
-        except (UsageError, FatalError):
+        except UsageError, FatalError:
             raise  # the node has stopped
         except Exception:
             recovery.count("retries")  # the cluster cannot be reached now

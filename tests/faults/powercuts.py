@@ -285,7 +285,7 @@ def _run_child(directory: str, out: Connection, seed: int, skips_syncs: bool) ->
             out.send(call)
             call.do(storage)
             out.send(monotonic_ns())
-    except (CoordError, OSError):
+    except CoordError, OSError:
         # The file system was shut down. The parent checks the image.
         os._exit(0)
 
@@ -322,7 +322,7 @@ class _Machine:
                 yield self._pipe.recv()
                 if monotonic() >= end:
                     return
-        except (EOFError, OSError):
+        except EOFError, OSError:
             return  # the child has exited, possibly in the middle of a message
 
     def cut(self) -> tuple[list[Message], int]:

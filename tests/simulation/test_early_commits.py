@@ -44,7 +44,7 @@ class Order:
                     self.header = call.header
                     time.sleep(1)
                     call.receive(self.vote)
-        except (DefiniteError, UsageError):
+        except DefiniteError, UsageError:
             self.was_confirmed = False
         else:
             assert tx.unfinished or self.stock.rows == ["row"]

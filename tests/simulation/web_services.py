@@ -143,7 +143,7 @@ class Shop:
                 is_stranger_waiting = any(each.lock == STRANGERS_LOCK for each in self._parts_of(order))
                 time.sleep(random.choice((0.5, 1.5, 1.5) if is_stranger_waiting else (0, 0, 0, 0.5, 12)))
                 order.has_left_block = True
-        except (DefiniteError, ConnectionError, coordlib.LockLost):  # a paused caller may lose its session
+        except DefiniteError, ConnectionError, coordlib.LockLost:  # a paused caller may lose its session
             order.was_confirmed = False
         except IndeterminateError as error:
             assert not isinstance(error, coordlib.HeuristicOutcome), error
@@ -178,7 +178,7 @@ class Shop:
                 self._work(cluster, database, part, calls=random.random() < 0.15)
                 if random.random() < 0.05:
                     raise HandlerFailed
-        except (CoordError, ConnectionError, HandlerFailed):
+        except CoordError, ConnectionError, HandlerFailed:
             request.responses.append((tx.vote, None))
         else:
             request.responses.append((tx.vote, part))

@@ -300,7 +300,7 @@ class WebServer(Server):
         def visit(number: int) -> Visit | None:
             try:
                 return Visit(*self._http.post(f"/visit/{number % 2}").raise_for_status().json())
-            except (httpx.NetworkError, httpx.RemoteProtocolError):
+            except httpx.NetworkError, httpx.RemoteProtocolError:
                 return None  # some servers refuse or drop connections while they start or reload
 
         with ThreadPoolExecutor(REQUESTS_AT_ONCE) as pool:

@@ -98,7 +98,7 @@ class Application:
         try:
             self._process.stdin.close()
             self._process.wait(10)
-        except (OSError, subprocess.TimeoutExpired):
+        except OSError, subprocess.TimeoutExpired:
             self._process.kill()
         return self._finish()
 

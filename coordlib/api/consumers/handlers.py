@@ -115,7 +115,7 @@ class Handlers:
                 raise
             # The worker itself was not cancelled, so it must keep running.
             raise RuntimeError("the function awaited something that was cancelled") from error
-        except (Exception, GeneratorExit, KeyboardInterrupt, SystemExit):
+        except Exception, GeneratorExit, KeyboardInterrupt, SystemExit:
             raise  # an ordinary failure, or the coroutine is being closed, or the program is exiting
         except BaseException as error:
             raise RuntimeError(f"the function has raised {error!r}") from error

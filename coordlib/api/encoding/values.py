@@ -30,9 +30,7 @@ if TYPE_CHECKING:
     # The types of the `default` argument of a map's `get` and `pop`. They make overloads unnecessary: if the argument
     # is left out, `get` returns `V | None` and `pop` returns `V`. mypy rejects `default: DefaultOrNone = None`, so
     # those signatures need an ignore comment.
-    from typing import Never
-
-    from typing_extensions import TypeVar
+    from typing import Never, TypeVar
 
     DefaultOrNone = TypeVar("DefaultOrNone", default=None)
     DefaultOrNothing = TypeVar("DefaultOrNothing", default=Never)

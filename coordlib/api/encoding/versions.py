@@ -63,7 +63,7 @@ def _matches_stable_parts(expected: Any, first: Any, second: Any) -> bool:
             return False
         return all(_matches_stable_parts(expected[name], first[name], second.get(name)) for name in first)
     if have_same_type and type(first) in (list, tuple):
-        return len(expected) == len(first) and all(map(_matches_stable_parts, expected, first, second))
+        return len(expected) == len(first) and all(map(_matches_stable_parts, expected, first, second, strict=False))
     return True  # this part varies, so anything matches it
 
 
@@ -208,7 +208,7 @@ def _has_unknown_parts(stored: Any, known: Any) -> bool:
     if type(stored) is type(known) is dict:
         return any(name not in known or _has_unknown_parts(part, known[name]) for name, part in stored.items())
     if type(stored) in (list, tuple) and type(known) in (list, tuple):
-        return len(stored) > len(known) or any(map(_has_unknown_parts, stored, known))
+        return len(stored) > len(known) or any(map(_has_unknown_parts, stored, known, strict=False))
     return False
 
 
@@ -216,7 +216,7 @@ def _known_part(codec: TypedCodec, stored: bytes) -> bytes | None:
     """Decode and re-encode `stored`, which drops any undeclared fields. Return None if it cannot be decoded."""
     try:
         return codec.encode(codec.decode(stored), source=stored)
-    except (Unfit, CBORError, UsageError):
+    except Unfit, CBORError, UsageError:
         return None
 
 

@@ -227,7 +227,7 @@ class Ids(_IdsBase):
         self._threads_in_mint_many[threading.get_ident()] = True
         try:
             return self._minter.mint_many(count)
-        except (NeedsWindow, NeedsWait):
+        except NeedsWindow, NeedsWait:
             return self._node.run(self._mint_many_gen(count), "ids.mint_many", self.name)
         finally:
             self._threads_in_mint_many.pop(threading.get_ident(), None)
@@ -309,14 +309,14 @@ class AsyncIds(_IdsBase):
         """
         try:
             return self._minter.mint()
-        except (NeedsWindow, NeedsWait):
+        except NeedsWindow, NeedsWait:
             return await self._node.arun(self._mint_gen(), "ids.mint", self.name)
 
     async def mint_many(self, count: int) -> Sequence[int]:
         """Return `count` new ids in ascending order. See `Ids.mint_many`."""
         try:
             return self._minter.mint_many(count)
-        except (NeedsWindow, NeedsWait):
+        except NeedsWindow, NeedsWait:
             return await self._node.arun(self._mint_many_gen(count), "ids.mint_many", self.name)
 
     def __aiter__(self) -> Self:

@@ -274,7 +274,7 @@ class WindowKeeper:
                 return
             except NotHolder:  # the lease has expired, or another process has the worker number by now
                 self._lease = None
-            except (SessionExpired, LeadershipLost):
+            except SessionExpired, LeadershipLost:
                 # A lease does not depend on the session, so retry. If the command took effect and only its reply was
                 # lost, the worst result is a window that goes unused.
                 pass

@@ -30,7 +30,7 @@ class AsyncLock(LockBase, AsyncBlock):
             return await self._node.arun(
                 self._acquire_gen(self._timeout_of(blocking, timeout), is_awaited=True), "locks.acquire", self.name
             )
-        except (LockTimeout, LockCancelled):
+        except LockTimeout, LockCancelled:
             return None
 
     async def release(self, *, wait: bool = True) -> None:

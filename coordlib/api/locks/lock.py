@@ -411,7 +411,7 @@ class Lock(LockBase):
         """
         try:
             return self._node.run(self._acquire_gen(self._timeout_of(blocking, timeout)), "locks.acquire", self.name)
-        except (LockTimeout, LockCancelled):
+        except LockTimeout, LockCancelled:
             return None
 
     def release(self, *, wait: bool = True) -> None:

@@ -336,7 +336,7 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
                 elif self._needs_initial_reload:
                     yield from self._reload_at_start_gen()
                 yield from self._deliver_next_gen()
-            except (ClusterClosed, ForkedError):
+            except ClusterClosed, ForkedError:
                 return
             except ValueUnreadable:
                 self._log_exception("a change could not be read and was skipped")

@@ -163,7 +163,7 @@ def _undo_acquire_gen(request: Request, place: tuple[bytes, bytes], value: bytes
         try:
             yield step
             return
-        except (LeadershipLost, SessionExpired):
+        except LeadershipLost, SessionExpired:
             step = Request(RequestKind.COMMAND, Maps.compare_and_set.encode(*place, value, None))
         except CoordError:
             return  # the node has stopped, so the lease has to expire

@@ -98,7 +98,7 @@ class ReplicatedStreams:
         digest = _NO_DIGEST if id is None else digest_of(events)
         try:
             return (yield from self._write_gen(stream, expected, packed, digest, guard))
-        except (VersionConflict, LockLost, QuotaExceeded):
+        except VersionConflict, LockLost, QuotaExceeded:
             if id is None:  # without an id, this cannot be the repetition of an earlier append
                 raise
             # The error would be misleading if an earlier attempt with the same id has succeeded.

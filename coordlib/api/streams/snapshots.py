@@ -100,7 +100,7 @@ class Snapshots:
         try:
             aggregate = self._codec.decode(state)
             is_exact = self._codec.encode(aggregate, source=state) == state
-        except (Unfit, CBORError, UsageError):
+        except Unfit, CBORError, UsageError:
             is_exact = False
         if not is_exact:
             return None  # the class now rejects or alters the stored values, for example through a new validator

@@ -355,7 +355,7 @@ class RecoveryAgent:
             # Using a node whose start has failed would start it again, which only the application may do.
             if self._node.is_launched():
                 self.sweep()
-        except (NoQuorum, Overloaded):
+        except NoQuorum, Overloaded:
             pass  # the next sweep tries again, and the outage is logged elsewhere
         finally:
             self._sweep_due_ms = self.clock() + SEARCH_EVERY_MS

@@ -181,7 +181,7 @@ class Host:
             try:
                 yield from self._register_gen(name)
                 return
-            except (UsageError, FatalError):
+            except UsageError, FatalError:
                 raise  # the node has stopped
             except CoordError:
                 yield Pause(REGISTER_AGAIN_SECONDS)

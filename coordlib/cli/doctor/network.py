@@ -137,7 +137,7 @@ def _loopback_address(endpoint: str) -> str:
     """Return the first address of the host in `endpoint` if it resolves only to loopback addresses, or else ""."""
     try:
         candidates = socket.getaddrinfo(host_of(endpoint), None)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return ""
     addresses = [str(socket_address[0]) for *_, socket_address in candidates]
     return addresses[0] if all(map(is_loopback, addresses)) else ""

@@ -334,7 +334,7 @@ class MariaDBBranch(AdapterBranch[MariaDBBranchOwner, Connection]):
         try:
             with self.resource.on_primary(self._session):
                 return self.resource.finish_on(self._session, self.gtid, self.bqual, commit)
-        except (self._session.Error, ReadOnlyServer):
+        except self._session.Error, ReadOnlyServer:
             self._session.disconnect()  # so that the next attempt uses one of the resource's own connections
             raise
 

@@ -68,7 +68,7 @@ class LockNotices:
         """
         try:
             session, sequence, token, is_broken = map(int, commands.decode_reply(body)[:4])
-        except (CoordError, ArithmeticError, TypeError, ValueError):
+        except CoordError, ArithmeticError, TypeError, ValueError:
             return None  # ignore a malformed notice, which is as harmless as a lost one
         if session != view.session_id:
             return None

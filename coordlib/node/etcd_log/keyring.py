@@ -106,7 +106,7 @@ class Keyring:
                 )
             content = _open(self._keys_of_secrets[secret_id], secret_id, copies[secret_id])
             self.cluster_uuid, self._data_keys = cbor.decode(content)
-        except (cbor.CBORError, InvalidTag, TypeError, ValueError):
+        except cbor.CBORError, InvalidTag, TypeError, ValueError:
             raise damaged(b"cluster") from None
         self.value = value
         self._copies = copies
@@ -165,7 +165,7 @@ class Keyring:
         try:
             key_number = int.from_bytes(value[:_KEY_NUMBER_SIZE])
             return _open(self._data_keys[key_number - 1], key, value[_KEY_NUMBER_SIZE:])
-        except (InvalidTag, IndexError):
+        except InvalidTag, IndexError:
             raise damaged(key) from None
 
     def is_authentic(self, key: bytes, value: bytes) -> bool:

@@ -53,7 +53,7 @@ def event_pieces(events: EventSource, position: int, end: int, size_bytes: int) 
 class _Backup:
     """A backup in progress."""
 
-    pieces: Generator[bytes, None, None]
+    pieces: Generator[bytes]
     used_ms: int  # when the client last asked for a piece
     # The last piece that was served, which is kept in case its reply is lost.
     last_number: int = -1  # -1 until piece 0 has been served
@@ -111,7 +111,7 @@ class Backups:
         self._open[name] = _Backup(self._pieces(group, cluster_uuid), now)
         return name
 
-    def _pieces(self, group: ConsensusGroup, cluster_uuid: bytes) -> Generator[bytes, None, None]:
+    def _pieces(self, group: ConsensusGroup, cluster_uuid: bytes) -> Generator[bytes]:
         """Yield a header, the replicated state, its events, and finally the eventual maps."""
         machine = group.machine
         streams = group.machine.kind(Streams)

@@ -159,7 +159,7 @@ class MemberDirectory:
     def _is_same_file(self, lock: PosixLock, name: str) -> bool:
         try:
             return os.path.samestat(os.fstat(lock.fileno()), os.stat(f"{self.path}/{name}"))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
 
     def describe_holder(self) -> str:
@@ -200,7 +200,7 @@ class MemberDirectory:
             if values["version"]:
                 values["version"] = MemberVersion(**values["version"])
             return Run(**values)
-        except (OSError, ValueError, TypeError, KeyError):
+        except OSError, ValueError, TypeError, KeyError:
             return Run()
 
     def write_run(self, run: Run) -> bool:
@@ -317,7 +317,7 @@ class MemberDirectory:
                 if is_in_use:
                     content = os.pread(lock.fileno(), 1 << 16, 0)  # far more than the size of the file
                     versions.append(MemberVersion(**_parse_record(content)))
-            except (ValueError, TypeError):
+            except ValueError, TypeError:
                 pass  # the file is damaged, or the first process to attach could not write it
             finally:
                 lock.release()

@@ -361,7 +361,7 @@ class HostSupervisor(Supervisor):
             return False
         try:
             status = os.stat(self._settings.local_socket.removeprefix("ipc://"))
-        except (FileNotFoundError, PermissionError):
+        except FileNotFoundError, PermissionError:
             return None
         return status.st_ino, status.st_mtime_ns
 

@@ -216,7 +216,7 @@ def find_rows(sql: str, dialect: Dialect, keys: TableKeys, table: str, parameter
             for column, values in lookup.key.items():
                 for value, parameter_set in product(values, parameter_sets):
                     rows.add((column, _resolve(value, parameter_set)))
-    except (LookupError, TypeError):  # for example, the parameters are an iterator, which we must not consume
+    except LookupError, TypeError:  # for example, the parameters are an iterator, which we must not consume
         return frozenset()
     return frozenset(rows)
 

@@ -163,7 +163,7 @@ def _definition_of(view: Any) -> Stack:
         file = inspect.getfile(view)
         _, line = inspect.getsourcelines(view)
         return (StackFrame(view.__module__, file, line, view.__name__),)
-    except (AttributeError, OSError, TypeError):  # a class that was generated has no source
+    except AttributeError, OSError, TypeError:  # a class that was generated has no source
         return ()
 
 

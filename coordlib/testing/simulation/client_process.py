@@ -215,7 +215,7 @@ class RunningOperation:
                     step = self._generator.send(b"")
                 else:
                     step = self._generator.throw(KeyboardInterrupt)
-        except (CoordError, KeyboardInterrupt, StopIteration):
+        except CoordError, KeyboardInterrupt, StopIteration:
             pass
 
     def cancel(self) -> None:

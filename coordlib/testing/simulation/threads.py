@@ -228,7 +228,7 @@ class ThreadScheduler:
         try:
             if not self.is_over:
                 thread.run()
-        except (SimulationOver, SystemExit):
+        except SimulationOver, SystemExit:
             pass
         except BaseException as error:
             self.report_error(thread.host, error)

@@ -355,7 +355,7 @@ def test_an_interrupt_leaks_no_lock_and_loses_no_later_write(cluster: coordlib.C
         sys.settrace(trace)
         try:
             workloads.run(name)
-        except (KeyboardInterrupt, Signal):
+        except KeyboardInterrupt, Signal:
             sys.settrace(before)
             workloads.check()
         finally:

@@ -242,7 +242,7 @@ def test_no_id_is_repeated_under_faults(seed: int) -> None:
         while True:
             try:
                 block = [*ids.mint_many(3), ids.mint()]
-            except (coordlib.IdLeaseExpired, coordlib.QuotaExceeded):
+            except coordlib.IdLeaseExpired, coordlib.QuotaExceeded:
                 time.sleep(0.5)
                 continue
             assert all(a < b for a, b in pairwise([before, *block]))

@@ -186,9 +186,9 @@ class Model:
                             self.expect(False, "a task wrote in a transaction that had ended")
                     await self.maybe_break(cluster, call, 0.3)
             call.outcome = "committed"
-        except (DefiniteError, Refused):
+        except DefiniteError, Refused:
             call.outcome = "aborted"
-        except (LockLost, coordlib.IndeterminateError, TimeoutError):
+        except LockLost, coordlib.IndeterminateError, TimeoutError:
             pass
 
     async def work(self, cluster: coordlib.AsyncCluster) -> None:

@@ -136,10 +136,7 @@ class InheritingThread(threading.Thread):
         super().start()
 
     def run(self) -> None:
-        if sys.version_info >= (3, 14):
-            super().run()
-        else:
-            self._context.run(super().run)
+        super().run()
 
 
 @pytest.mark.threads_only("the test is about how threads inherit a context")

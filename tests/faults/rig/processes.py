@@ -154,7 +154,7 @@ class Process:
         assert self._process.stdin is not None
         try:
             self._process.stdin.write(json.dumps(request).encode() + b"\n")
-        except (BrokenPipeError, ConnectionResetError):
+        except BrokenPipeError, ConnectionResetError:
             pass  # the process has exited, and `_read` will fail all pending requests
 
     async def _read(self) -> None:

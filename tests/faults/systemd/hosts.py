@@ -148,7 +148,7 @@ class Host:
         assert self._nspawn.poll() is None, f"{self.name} did not boot: {self._console.read_text()}"
         try:
             return self._init() is not None and self.show("multi-user.target", "ActiveState") == "active"
-        except (CommandError, psutil.NoSuchProcess):
+        except CommandError, psutil.NoSuchProcess:
             return False
 
     def _init(self) -> psutil.Process | None:
@@ -200,7 +200,7 @@ class Host:
         """Return the service in whose cgroup the member runs, or None if the member is not running."""
         try:
             cgroups = self.run("cat", f"/proc/{self.member_pid()}/cgroup")
-        except (CommandError, FileNotFoundError, IndexError):  # the lock file is missing, empty or out of date
+        except CommandError, FileNotFoundError, IndexError:  # the lock file is missing, empty or out of date
             return None
         return str(re.findall(r"/(\w+)\.service$", cgroups, re.MULTILINE)[0])
 

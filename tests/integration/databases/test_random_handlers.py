@@ -119,7 +119,7 @@ class PartlyFailingHandler:
             for steps, ending in turns:
                 try:
                     self._run_steps(steps)
-                except (Declined, IntegrityError):
+                except Declined, IntegrityError:
                     ending = "rollback" if ending == "commit" else ending
                 getattr(self._session, ending)()
 

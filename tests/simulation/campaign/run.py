@@ -402,7 +402,7 @@ class _Run:
         self._probes += 1
         operation = process.start_operation(self._probe_gen(process, self._probes), ended)
 
-    def _probe_gen(self, process: ClientProcess, number: int) -> Generator[Any, bytes, None]:
+    def _probe_gen(self, process: ClientProcess, number: int) -> Generator[Any, bytes]:
         """Write a value, read it back, and acquire and release an uncontended lock."""
         probes = _MapBase(process, "probes")
         yield from probes._put_gen(process.name, number)
@@ -460,7 +460,7 @@ class _Run:
         )
 
 
-def _backing_off_gen(process: ClientProcess, operation: Generator[Any, bytes, Any]) -> Generator[Any, bytes, None]:
+def _backing_off_gen(process: ClientProcess, operation: Generator[Any, bytes, Any]) -> Generator[Any, bytes]:
     """
     Run `operation`. If one of its queries fails with `Overloaded`, retry just that query until its deadline.
 

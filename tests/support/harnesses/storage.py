@@ -279,7 +279,7 @@ class StorageDriver:
                 self.step()
         except CrashNow:
             return True
-        except (StorageFailed, StartError):
+        except StorageFailed, StartError:
             assert self.fs.failure_of(DIRECTORY)
             self.fs.heal()
             self.storage.close()

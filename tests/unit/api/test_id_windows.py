@@ -34,7 +34,7 @@ class ScriptedIds(_IdsBase):
 
     def __init__(self, layout: Layout = DEFAULT, window_ms: int = 60_000) -> None:
         self.now_ms = 500
-        self.operation: Generator[Any, bytes, None] | None = None
+        self.operation: Generator[Any, bytes] | None = None
         self.asked: Request | None = None
         node = ImpatientNode(lambda: self.now_ms, 1000)
         keeper = WindowKeeper(

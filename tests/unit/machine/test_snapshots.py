@@ -200,7 +200,7 @@ def test_a_damaged_snapshot_leaves_the_state_as_it_was() -> None:
         try:
             sink.feed(bytes(damaged))
             sink.finish()
-        except (ProtocolError, UnknownSnapshot):
+        except ProtocolError, UnknownSnapshot:
             assert before == machine.digest()
         else:
             before = machine.digest()

@@ -770,7 +770,7 @@ def attempt(left: Dialing, right: Accepting, frame: bytes) -> None:
     for receive in (left.receive, lambda data: right.receive(ROUTE, data)):
         try:
             receive(frame)
-        except (RemoteProtocolError, AuthenticationError):
+        except RemoteProtocolError, AuthenticationError:
             pass
 
 

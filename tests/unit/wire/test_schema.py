@@ -153,7 +153,9 @@ def encode_fixed_width(value: Any, hint: Any = None) -> bytes:
     parts = hints_of(hint)
     if parts[-1:] == [...]:
         return b"\x9a" + len(value).to_bytes(4) + b"".join(encode_fixed_width(item, parts[0]) for item in value)
-    return bytes([0x80 + len(value)]) + b"".join(map(encode_fixed_width, value, [*parts, *[None] * len(value)]))
+    return bytes([0x80 + len(value)]) + b"".join(
+        map(encode_fixed_width, value, [*parts, *[None] * len(value)], strict=False)
+    )
 
 
 def hints_of(hint: Any) -> list[Any]:
@@ -168,7 +170,7 @@ def encoded(batch: Any) -> bytes:
     for row in batch:
         if isinstance(row, list) and row and type(row[0]) is int and 0 <= row[0] < 256:
             hints = [None, *FIELDS.get(row[0], ()), *[None] * len(row)]
-            parts += [bytes([0x80 + len(row), 0x18, row[0]]), *map(encode_fixed_width, row[1:], hints)]
+            parts += [bytes([0x80 + len(row), 0x18, row[0]]), *map(encode_fixed_width, row[1:], hints, strict=False)]
         else:
             parts.append(encode_fixed_width(row))
     return b"".join(parts)
@@ -456,7 +458,7 @@ def conforms(value: Any, hint: Any, where: tuple[str, str] = ("", "")) -> bool:
         element = (where[0], f"{where[1]}[]")
         return len(value) <= LIMITS[where] and all(conforms(item, parts[0], element) for item in value)
     places = [where] * len(parts) if get_origin(hint) else [(hint.__name__, name) for name in hint._fields]
-    return len(value) == len(parts) and all(map(conforms, value, parts, places))
+    return len(value) == len(parts) and all(map(conforms, value, parts, places, strict=False))
 
 
 def read_by_cbor2(data: bytes) -> Any:

@@ -122,7 +122,7 @@ class Work(base.Work):
                 for store, change in zip(stores, (-amount, amount), strict=True):
                     self._book(tx, store, rng.randrange(ACCOUNTS), change, number)
             outcome = "done"
-        except (TransactionAborted, DefiniteError, psycopg.Error):  # driver errors can only occur before the commit
+        except TransactionAborted, DefiniteError, psycopg.Error:  # driver errors can only occur before the commit
             outcome = "aborted"
             raise
         finally:

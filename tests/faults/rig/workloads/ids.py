@@ -140,7 +140,7 @@ def _ranges(path: Path, file_index: int, step: int, tally: _Tally) -> Iterator[t
                 if ids[0] <= last:
                     tally.violation(f"{path.name}: {ids[0]} comes after {last}")
                 first = ids[0]
-            gaps = enumerate(map(sub, islice(ids, 1, None), ids), 1)
+            gaps = enumerate(map(sub, islice(ids, 1, None), ids, strict=False), 1)
             for index in [index for index, gap in gaps if gap != step]:
                 yield first, ids[index - 1], file_index
                 if ids[index] <= ids[index - 1]:

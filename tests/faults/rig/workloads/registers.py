@@ -125,7 +125,7 @@ class _Worker:
         number = history.invoke(self.client, op, key, given, monotonic_ns())
         try:
             answer = do()
-        except (DefiniteError, UsageError):
+        except DefiniteError, UsageError:
             history.fail(number, monotonic_ns())
             raise
         # After any other error the outcome is unknown.

@@ -297,7 +297,7 @@ class Workload:
                 try:
                     yield from service.read_back(worker, worker.take_client())
                     break
-                except (DefiniteError, IndeterminateError):
+                except DefiniteError, IndeterminateError:
                     if attempt == ATTEMPTS_MAX - 1:
                         raise
         self._is_finished = True

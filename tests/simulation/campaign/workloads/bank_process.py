@@ -244,7 +244,7 @@ class BankProcess:
             result = None
             try:
                 result = yield from self.with_delays(operation)
-            except (CoordError, ConnectionError):
+            except CoordError, ConnectionError:
                 pass  # the cluster or a store was unreachable
             done(result)
 
@@ -387,7 +387,7 @@ class BankProcess:
         decision = self.bank.decision(branch.gtid)
         try:
             resource.finish(branch, decision is not None and decision.is_committed)
-        except (ConnectionError, StorageFailed):
+        except ConnectionError, StorageFailed:
             pass
 
     def _resolve_branch_gen(self, work: ServiceBranch) -> OpGen[None]:
@@ -631,7 +631,7 @@ class BankProcess:
         for _ in range(CALLS_MAX):
             try:
                 answer = decode_service_reply((yield step))
-            except (CallLost, CallTimeout):
+            except CallLost, CallTimeout:
                 self.bank.hit("tx_call_repeated")
             else:
                 if answer.status == Status.RETURNED:
