@@ -10,11 +10,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Final, Self
 
 from coordlib.sql.statements import OPAQUE, Dialect, Statement, describe
-from coordlib.system import fork
 
 __all__ = ["STATEMENT_METHODS", "GuardedCursor", "call_sql"]
 
@@ -56,7 +55,7 @@ class GuardedCursor:
         self._guard = guard
         self._before_fetch = before_fetch
 
-    @fork.cached_property
+    @cached_property
     def _driver_cursor(self) -> Any:
         return self._open_cursor()
 

@@ -639,10 +639,7 @@ class Minter:
 
 def _interpreter_needs_lock() -> bool:
     """Return True if this interpreter runs threads in parallel, so that a shared iterator needs a lock."""
-    if sys.implementation.name != "cpython":
-        return True
-    is_gil_enabled = getattr(sys, "_is_gil_enabled", lambda: True)  # which exists since Python 3.13
-    return not is_gil_enabled()
+    return sys.implementation.name != "cpython" or not sys._is_gil_enabled()
 
 
 _Publish = Callable[[Iterator[int], int], None]

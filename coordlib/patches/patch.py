@@ -17,7 +17,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
-from functools import partial, wraps
+from functools import cached_property, partial, wraps
 from importlib import import_module
 from typing import Any, Final, NamedTuple
 
@@ -88,7 +88,7 @@ class Patch:
     argument_count: int | None = None
     needs: tuple[str, ...] = ()
 
-    @fork.cached_property
+    @cached_property
     def attribute(self) -> str:
         """The last part of `target`, such as "dispatch_request"."""
         return self.target.rpartition(".")[2]

@@ -144,7 +144,7 @@ class Database:
         """Check `items` against the stored checksum, which also covers the number of commits. Return that number."""
         match self._connection.execute("SELECT commits, checksum FROM summary").fetchall():
             case [(int(commits), checksum)]:  # an undamaged table has exactly one row, and its count is an integer
-                if checksum == commits + sum(map(_checksum, items.keys(), items.values(), strict=False)):
+                if checksum == commits + sum(map(_checksum, items.keys(), items.values(), strict=True)):
                     return commits
         raise self._damaged("it fails its checksum")
 

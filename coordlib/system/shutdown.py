@@ -11,7 +11,7 @@ run its *hooks*, the `on_commit` and `on_abort` functions.
 
 `atexit` alone is not enough, for these reasons:
 
-* The children of `multiprocessing` exit without calling it.
+* A child of `multiprocessing` calls it before it has waited for its own children.
 * Some servers and task queues stop their workers in other ways. `coordlib.integrations` deals with those.
 * `atexit` runs after thread pools have stopped accepting work, and the hooks of a transaction may need one.
 """
@@ -96,13 +96,7 @@ def _call_at_exit(function: Callable[[], None]) -> Callable[[], object]:
     if not is_multiprocessing_child():
         atexit.register(function)
         return partial(atexit.unregister, function)
-    from multiprocessing.util import Finalize  # children of multiprocessing skip `atexit`
+    from multiprocessing.util import Finalize
 
-    def call_after_threads() -> None:
-        # Wait for the application's threads first, because they may still use the cluster. `multiprocessing` makes this
-        # same call, but in older versions of Python only after it has run the finalizers.
-        threading._shutdown()  # type: ignore[attr-defined]
-        function()
-
-    # A negative priority runs last, after `multiprocessing` has waited for this process's own children.
-    return Finalize(None, call_after_threads, exitpriority=-1).cancel
+    # A negative priority runs last. Unlike `atexit`, it runs after the wait for this process's own children.
+    return Finalize(None, function, exitpriority=-1).cancel

@@ -77,7 +77,7 @@ class CleanSlate:
     def __init__(self, client: PluginClient) -> None:
         self._client = client
         self._imported_names: dict[ClusterNode, frozenset[NameUse]] = {}
-        self._test_modules = {"types"}  # Python 3.11 gives this module to the classes from `make_dataclass`
+        self._test_modules: set[str] = set()
 
     def pytest_collection_finish(self, session: pytest.Session) -> None:
         # A node remembers which class uses each name of an event type or a category, and objects to a second class with

@@ -13,7 +13,7 @@ A map encodes its values in one of three ways:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Generic
+from typing import Generic, Never, TypeVar
 
 from coordlib.api.base import K, V
 from coordlib.api.encoding import versions
@@ -24,16 +24,13 @@ from coordlib.cbor import CBORError
 from coordlib.config.model import plain_name
 from coordlib.errors import CoordError, KeyMissing, UsageError, ValueUnreadable
 
-__all__ = ["HasValues"]
+__all__ = ["DefaultOrNone", "DefaultOrNothing", "HasValues"]
 
-if TYPE_CHECKING:
-    # The types of the `default` argument of a map's `get` and `pop`. They make overloads unnecessary: if the argument
-    # is left out, `get` returns `V | None` and `pop` returns `V`. mypy rejects `default: DefaultOrNone = None`, so
-    # those signatures need an ignore comment.
-    from typing import Never, TypeVar
-
-    DefaultOrNone = TypeVar("DefaultOrNone", default=None)
-    DefaultOrNothing = TypeVar("DefaultOrNothing", default=Never)
+# The types of the `default` argument of a map's `get` and `pop`. They make overloads unnecessary: if the argument is
+# left out, `get` returns `V | None` and `pop` returns `V`. mypy rejects `default: DefaultOrNone = None`, so those
+# signatures need an ignore comment.
+DefaultOrNone = TypeVar("DefaultOrNone", default=None)
+DefaultOrNothing = TypeVar("DefaultOrNothing", default=Never)
 
 
 class HasValues(Generic[K, V]):

@@ -15,7 +15,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterator
 from dataclasses import MISSING, field, make_dataclass
-from functools import partial
+from functools import cached_property, partial
 from typing import (
     Any,
     Concatenate,
@@ -35,7 +35,6 @@ from coordlib.api.streams.event_types import (
     type_of,
 )
 from coordlib.errors import FlavourError, UsageError
-from coordlib.system import fork
 
 __all__ = ["EventMethod"]
 
@@ -143,7 +142,7 @@ class EventMethod(Generic[P]):
             return bound.args[1]  # the argument after `self`
         return self.type.event_class(*args, **kwargs)
 
-    @fork.cached_property
+    @cached_property
     def _fields(self) -> list[_FieldSpec]:
         """The fields of the event, one for each of the method's parameters."""
         try:
@@ -165,12 +164,12 @@ class EventMethod(Generic[P]):
             fields.append(_FieldSpec(parameter.name, annotation, field(default=default, kw_only=is_keyword)))
         return fields
 
-    @fork.cached_property
+    @cached_property
     def _takes_event_object(self) -> bool:
         """True if the method takes the whole event as a single argument, instead of one argument per field."""
         return len(self._fields) == 1 and is_event_class(self._fields[0].annotation)
 
-    @fork.cached_property
+    @cached_property
     def type(self) -> EventType:
         """The `EventType` that encodes and decodes this method's events."""
         if self._takes_event_object:
@@ -214,6 +213,6 @@ class _InheritedMethod(EventMethod[P]):
     def is_shared(self, name: str) -> bool:
         return True
 
-    @fork.cached_property
+    @cached_property
     def type(self) -> EventType:
         return self._original.type

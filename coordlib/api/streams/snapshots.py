@@ -25,6 +25,7 @@ whose early events have been dropped. Pickle is not used because any client that
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import cached_property
 from hashlib import blake2b
 from typing import Any
 
@@ -36,7 +37,6 @@ from coordlib.api.streams.event_methods import EventMethod
 from coordlib.api.streams.events import RecordedEvent
 from coordlib.cbor import CBORError
 from coordlib.errors import UsageError
-from coordlib.system import fork
 
 __all__ = ["Snapshots"]
 
@@ -57,7 +57,7 @@ class Snapshots:
         self._methods = methods
         self._codec = TypedCodec(kind)
 
-    @fork.cached_property
+    @cached_property
     def _class_hash(self) -> bytes:
         """A hash of everything that affects the result of replaying old events, apart from the code of the methods."""
         # An event type whose schema is above 1 has upcasters, which convert its older events before they are applied.

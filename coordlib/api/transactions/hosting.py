@@ -114,8 +114,6 @@ class Host:
         )
         self._hosted: dict[str, HostedService] = {}
         self._bypass_pool = WorkerPool("coordlib-services", sys.maxsize)  # for messages that bypass the queue
-        # Start one thread now, because closing may need it at exit, when Python 3.12 refuses to start any.
-        self._bypass_pool.submit(lambda: None)
         self._activities = node.activities
         self._branch_activities: dict[Key, Activity] = {}
         self._journal: MemoryJournal | None = None  # shared by all services; `SqliteJournal` is a subclass

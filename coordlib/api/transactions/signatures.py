@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cached_property, partial
 from inspect import Parameter
 from typing import Any, Final, get_type_hints
 
@@ -22,7 +22,6 @@ from coordlib.api.encoding.unfit import Unfit
 from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.api.transactions.service_errors import declared_by
 from coordlib.errors import RemoteProtocolError, UsageError, ValueUnreadable
-from coordlib.system import fork
 
 __all__ = ["Operation"]
 
@@ -49,7 +48,7 @@ class Operation:
         self._method = function.func if isinstance(function, partial) else function
         self.declared_errors = declared_by(self._method)
 
-    @fork.cached_property
+    @cached_property
     def _types(self) -> dict[str, Any]:
         """The method's annotations by parameter name, with the return annotation under "return"."""
         try:
@@ -61,15 +60,15 @@ class Operation:
                 "not in a function or under TYPE_CHECKING"
             ) from None
 
-    @fork.cached_property
+    @cached_property
     def _signature(self) -> inspect.Signature:
         return inspect.signature(self.function)
 
-    @fork.cached_property
+    @cached_property
     def _argument_codecs(self) -> dict[str, TypedCodec]:
         return {name: TypedCodec(self._types.get(name, Any), f"argument {name}") for name in self._signature.parameters}
 
-    @fork.cached_property
+    @cached_property
     def _result_codec(self) -> TypedCodec:
         return TypedCodec(self._types.get("return", Any), "result")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 from coordlib import system
@@ -11,7 +12,6 @@ from coordlib.errors import KeyMissing, UsageError
 from coordlib.machine.transaction_replies import HeuristicRow, TxClock, TxReport, TxRow, TxStatus
 from coordlib.machine.transactions import Transactions
 from coordlib.node.loop import wall_ms
-from coordlib.system import fork
 from coordlib.txn.branches import Finish
 from coordlib.txn.gtid import (
     FORMAT_ID,
@@ -151,7 +151,7 @@ class TxClient(Client):
         """
         return self.clock().now_ms
 
-    @fork.cached_property
+    @cached_property
     def date_offset_ms(self) -> int:
         """The offset to add to a transaction timestamp to convert it to wall-clock time."""
         return wall_ms() - self.now_ms()

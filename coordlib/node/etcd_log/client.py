@@ -76,10 +76,7 @@ class _LookupLoop(asyncio.SelectorEventLoop):
 
         if abandoned_lookup is None:
             lookup.set_running_or_notify_cancel()  # a running future is not cancelled when its caller times out
-            try:
-                CriticalThread(look_up, name="coordlib-etcd-lookup").start()
-            except RuntimeError:  # Python 3.12 cannot start threads during shutdown
-                look_up()
+            CriticalThread(look_up, name="coordlib-etcd-lookup").start()
         try:
             return await asyncio.wrap_future(lookup)
         except asyncio.CancelledError:

@@ -14,7 +14,6 @@ import asyncio
 import socket
 import ssl
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -170,8 +169,7 @@ class EtcdConnection:
     def disconnect(self) -> None:
         """Abort the connection, which makes all its pending requests fail."""
         if self._channel is not None and self.transport is not None:
-            with suppress(AttributeError):  # early releases of Python 3.11 raise it if TLS has already been closed
-                self.transport.abort()
+            self.transport.abort()
             self._channel.close()
         self._channel = None
         self.transport = None

@@ -12,13 +12,12 @@ import hashlib
 import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
-from functools import cache
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Final
 
 from coordlib import system
 from coordlib.config.model import MemberSettings
-from coordlib.system import fork
 from coordlib.wire.keys import ClusterKeys
 
 __all__ = ["MemberVersion", "choose_version"]
@@ -69,7 +68,7 @@ class MemberVersion:
         digests = {name: _digest(value) for name, value in values.items()}
         return cls(digests, key_ids, is_pinned, made_ms)
 
-    @fork.cached_property
+    @cached_property
     def name(self) -> str:
         """The name that identifies this version in the member's directory. Equal versions have the same name."""
         return _digest([self.digests, self.key_ids, self.is_pinned])

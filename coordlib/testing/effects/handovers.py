@@ -87,7 +87,7 @@ def _wrap_start(start: Function) -> Function:
             if not passes_through(libraries, *_POOLS):
                 # This replaces `thread.run` with `_carry(thread.run)`, for this thread only.
                 catalogue.THREAD_RUN.wrap(thread, _carry)
-        # Since Python 3.14, a thread may inherit our context. Only `_carry` must give it the mark.
+        # A thread may inherit our context. Only `_carry` must give it the mark.
         with marked(None):
             return start(thread, *arguments, **options)
 

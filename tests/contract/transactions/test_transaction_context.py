@@ -128,23 +128,17 @@ def test_writes_take_effect_after_a_block_was_closed_in_another_context(cluster:
     assert stored(cluster) == {"later": 1}
 
 
-class InheritingThread(threading.Thread):
-    """A thread that inherits its creator's context, as threads do under `-X thread_inherit_context`."""
-
-    def start(self) -> None:
-        self._context = contextvars.copy_context()
-        super().start()
-
-    def run(self) -> None:
-        super().run()
-
-
 @pytest.mark.threads_only("the test is about how threads inherit a context")
 def test_a_new_thread_takes_part_only_in_a_context_that_was_copied_on_purpose(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    def inheriting_thread(**options: Any) -> threading.Thread:
+        """Return a thread like those of `-X thread_inherit_context`."""
+        return thread_class(**options, context=contextvars.copy_context())
+
+    thread_class = threading.Thread
     monkeypatch.setattr("coordlib.api.context.scope.THREADS_INHERIT_CONTEXT", True)
-    monkeypatch.setattr(threading, "Thread", InheritingThread)
+    monkeypatch.setattr(threading, "Thread", inheriting_thread)
     numbers = cluster.map("m")
     with coordlib.independent(ThreadPoolExecutor(1)) as pool, cluster.transaction():
         pool.submit(contextvars.copy_context().run, numbers.put, "copied", 1).result()

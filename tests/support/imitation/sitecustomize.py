@@ -27,8 +27,7 @@ from typing import Any
 
 _ONLY_LINUX = {
     os: "fdatasync posix_fallocate posix_fadvise eventfd eventfd_write eventfd_read pidfd_open pipe2 O_PATH O_DIRECT "
-    "O_TMPFILE sched_getaffinity sched_setaffinity memfd_create getresuid setresuid getresgid setresgid unshare setns "
-    "waitid",  # macOS has waitid only from Python 3.13
+    "O_TMPFILE sched_getaffinity sched_setaffinity memfd_create getresuid setresuid getresgid setresgid unshare setns",
     time: "CLOCK_BOOTTIME pthread_getcpuclockid",
     select: "epoll",
     signal: "SIGRTMIN SIGRTMAX SIGPWR pidfd_send_signal sigtimedwait sigwaitinfo",
@@ -38,7 +37,8 @@ _ONLY_LINUX = {
 }
 _ONLY_POSIX = {
     os: "fork register_at_fork pread pwrite O_CLOEXEC O_DIRECTORY O_NONBLOCK O_NOFOLLOW SEEK_DATA SEEK_HOLE getuid "
-    "geteuid getgid fchown fchmod chown statvfs uname setsid killpg set_blocking get_blocking sysconf getloadavg",
+    "geteuid getgid fchown fchmod chown statvfs uname setsid killpg set_blocking get_blocking sysconf getloadavg "
+    "waitid",
     time: "clock_gettime clock_gettime_ns CLOCK_MONOTONIC CLOCK_MONOTONIC_RAW CLOCK_REALTIME",
     select: "poll POLLIN POLLOUT POLLNVAL POLLERR POLLHUP",
     socket: "AF_UNIX SO_REUSEPORT MSG_DONTWAIT",
@@ -55,8 +55,7 @@ _SOCKET_PATH_BYTES_MAX = 103
 def _imitate(system: str) -> None:
     _pass_on_to_children(system)
     _remove(_ONLY_LINUX)
-    if hasattr(os, "process_cpu_count"):  # on Linux, it calls sched_getaffinity
-        vars(os).update(process_cpu_count=os.cpu_count)
+    vars(os).update(process_cpu_count=os.cpu_count)  # on Linux, it calls sched_getaffinity
     vars(selectors).update(DefaultSelector=selectors.PollSelector)
     {"macos": _imitate_macos, "windows": _imitate_windows}[system]()
     sys.addaudithook(_refuse_linux_features)

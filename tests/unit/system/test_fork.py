@@ -166,22 +166,3 @@ def test_a_fork_keeps_waiting_for_an_import_if_a_signal_handler_raises_an_except
             assert pool.submit(fork.starting.acquire, blocking=False).result()
 
     in_child(parent)
-
-
-def test_a_child_can_compute_a_cached_property_that_another_thread_was_computing() -> None:
-    is_computing, has_forked = threading.Event(), threading.Event()
-
-    class Slow:
-        @fork.cached_property
-        def value(self) -> int:
-            if not is_computing.is_set():
-                is_computing.set()
-                has_forked.wait()
-            return 1
-
-    thread = threading.Thread(target=lambda: Slow().value)
-    thread.start()
-    is_computing.wait()
-    in_child(lambda: Slow().value)
-    has_forked.set()
-    thread.join()

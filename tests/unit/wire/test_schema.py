@@ -458,7 +458,7 @@ def conforms(value: Any, hint: Any, where: tuple[str, str] = ("", "")) -> bool:
         element = (where[0], f"{where[1]}[]")
         return len(value) <= LIMITS[where] and all(conforms(item, parts[0], element) for item in value)
     places = [where] * len(parts) if get_origin(hint) else [(hint.__name__, name) for name in hint._fields]
-    return len(value) == len(parts) and all(map(conforms, value, parts, places, strict=False))
+    return len(value) == len(parts) and all(map(conforms, value, parts, places, strict=True))
 
 
 def read_by_cbor2(data: bytes) -> Any:
