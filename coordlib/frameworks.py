@@ -30,6 +30,7 @@ __all__ = [
     "orm_transaction_finders",
     "task_detectors",
     "upload_finders",
+    "view_detectors",
 ]
 
 HookContext = Callable[[], AbstractContextManager[object]]
@@ -85,6 +86,9 @@ orm_transaction_finders: Final[list[Callable[[], list[CommitRegistrar]]]] = []
 
 task_detectors: Final[list[Callable[[object], bool]]] = []
 """Functions that return True for a task of a task queue such as Celery. `coordlib.integrations` provides them."""
+
+view_detectors: Final[list[Callable[[object], bool]]] = []
+"""Functions that return True for a view that a route has just registered. `coordlib.integrations` provides them."""
 
 iterator_attributes: Final[dict[str, str | None]] = {}
 """

@@ -15,7 +15,8 @@ from contextlib import AsyncContextDecorator, ContextDecorator
 from typing import Any, Final, TypeVar
 
 from coordlib.errors import FlavourError, UsageError
-from coordlib.frameworks import task_detectors
+from coordlib.frameworks import task_detectors, view_detectors
+from coordlib.system.triggers import DECORATION
 
 __all__ = ["check_function", "check_result"]
 
@@ -35,15 +36,22 @@ def check_function(function: Callable[..., Any], example: str, *, needs_async: b
         needs_async: True if the decorator belongs to an `AsyncCluster`.
 
     Raises:
-        UsageError: The argument is not a function, or is a task of a task queue.
+        UsageError: The argument is not a function, or a task queue or a route has already registered it.
         FlavourError: The function is a generator, or is a plain function that would block the event loop.
     """
     # This check comes first because a Celery task can be a lazy proxy. The other checks would inspect that proxy, which
     # makes Celery finalise its application too early.
-    if _wraps_task(function):
+    if _wraps_any(function, task_detectors):
         raise UsageError(
             "a worker would bypass this decorator, because the task queue has already registered the function. "
             "Put it below the task's decorator, directly above the `def`"
+        )
+    DECORATION.fire()
+    if _wraps_any(function, view_detectors):
+        raise UsageError(
+            f"requests would bypass this decorator, because a route has already registered {_name_of(function)}. Put "
+            "it below every route's decorator, directly above the `def`. If the route should stay unprotected, "
+            "decorate a second function that calls this one"
         )
     if inspect.isclass(function) and inspect.getmembers(function, inspect.isfunction):
         raise UsageError(f"{function.__name__} is a class, whose methods would not be protected: decorate each method")
@@ -98,10 +106,10 @@ def check_result(function: Callable[..., Any], result: T) -> T:
     )
 
 
-def _wraps_task(function: object) -> bool:
-    """Return True if `function` is a task of a task queue, or a wrapper around one."""
+def _wraps_any(function: object, detectors: list[Callable[[object], bool]]) -> bool:
+    """Return True if one of `detectors` recognises `function`, or anything that it wraps."""
     for _ in range(_WRAPPERS_MAX):
-        if any(is_task(function) for is_task in task_detectors):
+        if any(detects(function) for detects in detectors):
             return True
         if type(function) is functools.partial:
             function = function.func

@@ -15,6 +15,7 @@ The ORMs are in `coordlib.databases`. `views`, `queues` and `callees` hold what 
 then. The triggers are:
 
 * `CREATION` and `START`, when a cluster object is created and started;
+* `DECORATION`, when one of coordlib's decorators is applied to a function;
 * `TRANSACTION`, when a middleware is set up or a transaction is about to be begun or joined;
 * `VIEW_BATCH`, when a projection, which keeps a database's tables up to date from events, is about to run its handlers;
 * `MAY_BE_CALLEE`, at any sign that this process may serve calls as part of another process's transaction;
@@ -37,10 +38,11 @@ from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Final
 
 from coordlib.errors import ConfigError
-from coordlib.frameworks import iterator_attributes, task_detectors, upload_finders
+from coordlib.frameworks import iterator_attributes, task_detectors, upload_finders, view_detectors
 from coordlib.integrations.arguments import ITERATOR_ATTRIBUTES, find_uploads
+from coordlib.integrations.routes import is_new_view
 from coordlib.integrations.tasks import is_task
-from coordlib.system.triggers import CREATION, MAY_BE_CALLEE, SERVING_CALL, START, TRANSACTION, VIEW_BATCH
+from coordlib.system.triggers import CREATION, DECORATION, MAY_BE_CALLEE, SERVING_CALL, START, TRANSACTION, VIEW_BATCH
 
 if TYPE_CHECKING:
     # These modules are imported by name. Listing them lets a bundler such as PyInstaller find them.
@@ -65,6 +67,9 @@ __all__ = ["ADAPTERS", "MODULES", "register"]
 # fires after the application has imported the library's module. It is written as "module:attribute", relative to this
 # package.
 TABLE: Final = (
+    (DECORATION, "fastapi", "routes:FASTAPI_ROUTES.install"),
+    (DECORATION, "flask", "routes:watch_flask"),
+    (DECORATION, "starlette.routing", "routes:watch_starlette"),
     (TRANSACTION, "anyio", "thread_jobs:ANYIO.install"),
     (TRANSACTION, "asgiref.sync", "django:check_asgiref"),
     (TRANSACTION, "asgiref.sync", "thread_jobs:ASGIREF.install"),
@@ -120,6 +125,7 @@ _ADAPTERS: Final = (
 def register() -> None:
     """Connect the table to its triggers, without importing or patching anything. `coordlib` calls this once."""
     task_detectors.append(is_task)
+    view_detectors.append(is_new_view)
     iterator_attributes.update(ITERATOR_ATTRIBUTES)
     upload_finders.append(find_uploads)
     for trigger, library, function in TABLE:

@@ -18,7 +18,7 @@ from typing import Final
 
 from coordlib.system import fork
 
-__all__ = ["CREATION", "MAY_BE_CALLEE", "SERVING_CALL", "START", "TRANSACTION", "VIEW_BATCH", "Trigger"]
+__all__ = ["CREATION", "DECORATION", "MAY_BE_CALLEE", "SERVING_CALL", "START", "TRANSACTION", "VIEW_BATCH", "Trigger"]
 
 
 class Trigger:
@@ -69,6 +69,9 @@ CREATION: Final = Trigger()
 
 START: Final = Trigger()
 """A cluster object is starting."""
+
+DECORATION: Final = Trigger()
+"""`@locked`, `@transactional` or `@leader_only` is being applied to a function."""
 
 TRANSACTION: Final = Trigger()
 """A middleware is being set up, or a transaction is about to be begun or joined."""
