@@ -27,7 +27,7 @@ ROUTES = [
 
 
 def traced(function: Callable[..., Any]) -> Callable[..., Any]:
-    return functools.wraps(function)(lambda: function())
+    return functools.wraps(function)(lambda *arguments: function(*arguments))  # noqa: PLW0108
 
 
 @pytest.mark.parametrize("route", ROUTES)
@@ -62,7 +62,7 @@ def create_app():
 
 create_app()
 """
-    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+    result = subprocess.run([sys.executable, "-c", program], check=False, capture_output=True, text=True, timeout=60)
     assert "UsageError: requests would bypass this decorator" in result.stderr
 
 
