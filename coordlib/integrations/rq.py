@@ -50,7 +50,7 @@ __all__ = ["DEFERRAL"]
 _NAME: Final = "rq"
 DEFERRAL: Final = PatchSet(Library("RQ", "2.0 to 3.1"), When.DEFERRAL)
 COMMIT_MODE: Final = PrivateName(
-    Library("django-rq", "4.2"),
+    Library("django-rq", "4.2 to 4.3"),
     "django_rq.queues",
     "DjangoRQ._commit_mode",
     "Shows whether a job waits for the application's own `atomic()` block.",
@@ -264,21 +264,27 @@ def _wrap_requeue(requeue: Function) -> Function:
 @DEFERRAL.wrapper(
     "rq.queue",
     "Queue.enqueue_call",
+    "Queue.enqueue_job",
+    "Queue.enqueue_at",
     reason="Keeps django-rq's subclass from postponing a job in its own way. Other classes keep their method.",
     in_subclasses=True,
 )
-def _wrap_enqueue_call(enqueue: Function) -> Function:
+def _wrap_postponing(enqueue: Function) -> Function:
     # Depending on its commit mode, django-rq postpones a job until the end of Django's atomic() block or of the
     # request, and returns None instead of the job. A coordlib transaction looks like an atomic() block, so in the first
     # mode the sender would always get None. In the second, the job could be sent before the outcome is known. So we
-    # bypass both modes with django-rq's `original_enqueue_call`, and the patches above then hold the job.
-    def enqueue_call(queue: Any, /, *arguments: Any, **options: Any) -> Any:
-        if scope_deferring(_NAME) is not None and not _waits_for_atomic_block(queue):
+    # bypass both modes, and the patches above then hold the job.
+    def enqueue_without_postponing(queue: Any, /, *arguments: Any, **options: Any) -> Any:
+        if scope_deferring(_NAME) is None or _waits_for_atomic_block(queue):
+            return enqueue(queue, *arguments, **options)
+        if enqueue.__name__ != "enqueue_call":
+            return queue.enqueue_now(enqueue.__name__, *arguments, **options)
+        if hasattr(queue, "original_enqueue_call"):  # before django-rq 4.3, only `enqueue_call` postpones
             return queue.original_enqueue_call(*arguments, **options)
         return enqueue(queue, *arguments, **options)
 
     if enqueue.__module__ == "django_rq.queues":
-        return enqueue_call
+        return enqueue_without_postponing
     return enqueue
 
 

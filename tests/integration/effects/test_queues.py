@@ -578,8 +578,9 @@ settings.configure(
 )
 
 def view(request):
-    import django_rq, huey
+    import datetime, django_rq, huey
     django_rq.get_queue(commit_mode="request_finished").enqueue(print, "at the end")
+    assert django_rq.get_queue().enqueue_in(datetime.timedelta(days=1), print, "later").id
     with transaction.atomic():
         django_rq.enqueue(print, "rolled back")
         transaction.set_rollback(True)
@@ -604,6 +605,7 @@ def test_a_django_callee_defers_django_rq_and_warns_once_of_a_queue_that_is_impo
     done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=False)
     assert [job.args for job in q.rq.jobs] == [("at the end",), ("plain",)], done.stderr
     assert q.rq.job_ids[-1] == done.stdout.strip()
+    assert q.rq.scheduled_job_registry.count == 1
     assert re.findall(r"(\w+) was imported after", done.stderr) == ["huey"]
 
 
