@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+from annotationlib import Format
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
@@ -45,7 +46,7 @@ class Library(NamedTuple):
     tested_versions: str
 
 
-PYTHON: Final = Library("Python", "3.11 to 3.15")
+PYTHON: Final = Library("Python", "3.14 to 3.15")
 
 
 class When(Enum):
@@ -278,7 +279,7 @@ def _takes_exactly(function: Function, count: int) -> bool:
     """Return True if `function` accepts `count` positional arguments, and has no optional parameter beyond them."""
     # Names are not compared, because tracing libraries wrap the same functions and choose their own.
     try:
-        signature = inspect.signature(function)
+        signature = inspect.signature(function, annotation_format=Format.FORWARDREF)
         given = signature.bind(*range(count)).arguments
     except TypeError:  # the function does not accept this number of arguments
         return False

@@ -21,15 +21,15 @@ from enum import Enum
 from functools import cache, partial
 from itertools import groupby, repeat
 from operator import methodcaller
-from types import UnionType
 from typing import Any, Final, Literal, NamedTuple, NoReturn, TypeAlias, Union, get_args, get_origin, is_typeddict
 
 from coordlib.api.encoding.codec import encode_value
-from coordlib.api.encoding.hints import field_names, field_types, is_alias, resolve, unsupported, unwrap
+from coordlib.api.encoding.hints import field_names, field_types, is_alias, resolve, target_of, unsupported, unwrap
 from coordlib.api.encoding.models import dump_model, dump_struct, struct_builder, validate_model
 from coordlib.api.encoding.plain_types import PLAIN_TYPES, plain_converter
 from coordlib.api.encoding.tags import DECIMAL_DIGITS_MAX
 from coordlib.api.encoding.unfit import Unfit, call_or_refuse, expect, invalid
+from coordlib.errors import UsageError
 
 __all__ = ["Converter", "converter_for", "has_classes"]
 
@@ -43,7 +43,7 @@ _DICTS: Final = (dict, abc.Mapping, abc.MutableMapping)
 # Each annotation for a set, with the class of the set that is restored.
 _SETS: Final[dict[type, Any]] = {set: set, frozenset: frozenset, abc.Set: frozenset, abc.MutableSet: set}
 _SEQUENCES: Final = (list, tuple, abc.Sequence, abc.MutableSequence)
-_BUILT_IN: Final = frozenset([*PLAIN_TYPES, *_DICTS, *_SETS, *_SEQUENCES, Any, Union, UnionType])
+_BUILT_IN: Final = frozenset([*PLAIN_TYPES, *_DICTS, *_SETS, *_SEQUENCES, Any, Union])
 
 
 def converter_for(kind: Any, *, is_restoring: bool) -> Converter:
@@ -63,7 +63,7 @@ def converter_for(kind: Any, *, is_restoring: bool) -> Converter:
         return lambda value: value
     if is_alias(kind):
         return partial(_follow_alias, kind, is_restoring)  # resolved on first use, because it may refer to itself
-    if origin in (Union, UnionType):
+    if origin is Union:
         return _union_converter(kind, is_restoring)
     if origin is Literal:
         return _literal_converter(arguments, is_restoring)
@@ -89,7 +89,7 @@ def has_classes(kind: Any) -> bool:
         origin = get_origin(kind) or kind
         is_class = isinstance(origin, type) and origin not in _BUILT_IN
         return is_class or any(map(has_classes, get_args(kind)))
-    except RecursionError:  # an alias that contains itself
+    except RecursionError, UsageError:  # an alias that contains itself, or a class that is not defined yet
         return True
 
 
@@ -102,7 +102,7 @@ def _follow_alias(alias: Any, is_restoring: bool, value: Any) -> Any:
 
 @cache
 def _alias_converter(alias: Any, is_restoring: bool) -> Converter:
-    return converter_for(alias.__value__, is_restoring=is_restoring)
+    return converter_for(target_of(alias), is_restoring=is_restoring)
 
 
 def _literal_converter(options: tuple[Any, ...], is_restoring: bool) -> Converter:

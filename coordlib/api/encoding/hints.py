@@ -7,6 +7,7 @@ annotation. A *class with fields* is a dataclass, a TypedDict, a pydantic model,
 
 from __future__ import annotations
 
+from annotationlib import Format, get_annotations
 from collections.abc import Callable, Iterable
 from dataclasses import fields
 from functools import cache
@@ -25,7 +26,7 @@ from typing import (
 
 from coordlib.errors import UsageError
 
-__all__ = ["field_names", "field_types", "is_alias", "resolve", "unsupported", "unwrap"]
+__all__ = ["field_names", "field_types", "is_alias", "resolve", "target_of", "unsupported", "unwrap"]
 
 
 def unwrap(kind: Any) -> Any:
@@ -44,14 +45,37 @@ def unwrap(kind: Any) -> Any:
 
 
 def is_alias(kind: Any) -> bool:
-    """Return True if `kind` was defined by the `type` statement of Python 3.12."""
-    return type(kind).__name__ == "TypeAliasType"
+    """Return True if `kind` was defined by a `type` statement, or is such an alias with arguments, like `Page[int]`."""
+    return type(get_origin(kind) or kind).__name__ == "TypeAliasType"  # typing_extensions has a class of its own
+
+
+def target_of(alias: Any) -> Any:
+    """Return the type that `alias` stands for. Raise UsageError if it refers to a name that is not defined."""
+    declared = get_origin(alias) or alias
+    try:
+        target = declared.__value__
+    except NameError as error:
+        raise UsageError(f"{error}, which the type {alias} needs. Import it, but not under TYPE_CHECKING") from None
+    if declared is alias:
+        return target
+    return _substitute(target, dict(zip(declared.__type_params__, get_args(alias), strict=False)))
 
 
 def resolve(kind: Any) -> Any:
     """Return the underlying type like `unwrap`, but also follow type aliases."""
     kind = unwrap(kind)
-    return resolve(kind.__value__) if is_alias(kind) else kind
+    return resolve(target_of(kind)) if is_alias(kind) else kind
+
+
+def _substitute(hint: Any, type_arguments: dict[Any, Any]) -> Any:
+    """Replace the type variables in `hint` with their arguments, or with Any if they have none."""
+    if isinstance(hint, TypeVar):
+        return type_arguments.get(hint, Any)
+    # A hint such as `list[T]` has variables of its own. A bare generic class has no origin, and is left as it is.
+    variables = getattr(hint, "__parameters__", ()) if get_origin(hint) else ()
+    if not variables:
+        return hint
+    return hint[tuple(_substitute(variable, type_arguments) for variable in variables)]
 
 
 def _find_field_names(kind: Any) -> Iterable[str] | None:
@@ -59,7 +83,7 @@ def _find_field_names(kind: Any) -> Iterable[str] | None:
     if hasattr(kind, "__dataclass_fields__"):
         return [field.name for field in fields(kind)]
     if is_typeddict(kind):
-        return list(kind.__annotations__)
+        return list(get_annotations(kind, format=Format.FORWARDREF))
     for attribute in ("__pydantic_fields__", "__struct_fields__", "_fields"):  # pydantic, msgspec, named tuple
         if hasattr(kind, attribute):
             return list(getattr(kind, attribute))
@@ -85,18 +109,7 @@ def _find_field_types(kind: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
     except (TypeError, AttributeError, SyntaxError) as error:
         raise UsageError(f"an annotation of {kind.__name__} is not a type: {error}") from None
     type_arguments = dict(zip(getattr(kind, "__parameters__", ()), arguments, strict=False))
-
-    def substitute(hint: Any) -> Any:
-        """Replace the type variables in `hint` with the class's type arguments, or with Any if it has none."""
-        if isinstance(hint, TypeVar):
-            return type_arguments.get(hint, Any)
-        # A hint such as `list[T]` has variables of its own. A bare generic class has no origin, and is left as it is.
-        variables = getattr(hint, "__parameters__", ()) if get_origin(hint) else ()
-        if not variables:
-            return hint
-        return hint[tuple(map(substitute, variables))]
-
-    return {name: substitute(hints.get(name, Any)) for name in names}
+    return {name: _substitute(hints.get(name, Any), type_arguments) for name in names}
 
 
 field_types: Callable[[Any, tuple[Any, ...]], dict[str, Any]] = cache(_find_field_types)

@@ -25,7 +25,6 @@ from contextlib import suppress
 from dataclasses import MISSING, fields
 from enum import Enum
 from functools import cache
-from types import UnionType
 from typing import (
     Any,
     Final,
@@ -170,7 +169,7 @@ def describe(kind: Any, outer: tuple[Any, ...] = ()) -> str:
     if isinstance(origin, type) and issubclass(origin, Enum):
         return repr({member.name: member.value for member in origin})
     if field_names(origin) is None:  # a plain type, a collection or a union, such as "list[int[]]"
-        name = "Union" if origin is UnionType else getattr(origin, "__name__", "")
+        name = getattr(origin, "__name__", "")
         return f"{name}[{','.join(describe(argument, outer) for argument in arguments)}]"
     parts = [
         f"{field.name}:{describe(field.hint, outer)}={_describe_default(field)}"

@@ -9,6 +9,7 @@ once, and is appended to the stream when the aggregate is saved. The module `rep
 from __future__ import annotations
 
 import inspect
+from annotationlib import Format, get_annotations
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import MISSING, Field, dataclass, fields
 from functools import cache
@@ -175,10 +176,10 @@ def _check_mixins(kind: type[Any]) -> None:
         has_events = any(isinstance(attribute, EventMethod) for attribute in attributes.values())
         if not has_events:
             continue
-        for name, annotation in inspect.get_annotations(base).items():
+        for name, annotation in get_annotations(base, format=Format.STRING).items():
             default = attributes.get(name)
             is_mutable = isinstance(default, Field) or not isinstance(default, Hashable)
-            if is_mutable and name not in declared and "ClassVar" not in str(annotation):
+            if is_mutable and name not in declared and "ClassVar" not in annotation:
                 raise UsageError(
                     f"every {kind.__name__} would share one {base.__name__}.{name}. Decorate {base.__name__} with "
                     "`@dataclass`, and use `field(default_factory=...)`"
