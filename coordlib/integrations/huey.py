@@ -27,7 +27,7 @@ from coordlib.patches import Function, Library, PatchSet, When
 __all__ = ["DEFERRAL"]
 
 _NAME: Final = "huey"
-DEFERRAL: Final = PatchSet(Library("huey", "2.5 to 3.5"), When.DEFERRAL)
+DEFERRAL: Final = PatchSet(Library("huey", "2.5 to 3.6"), When.DEFERRAL)
 
 _sending: Final[ContextVar[Task | None]] = ContextVar("coordlib_huey_task", default=None)
 """The task that is being sent, if it has to wait for the commit."""

@@ -25,7 +25,7 @@ __all__ = ["FASTAPI_ROUTES", "is_new_view", "watch_flask", "watch_starlette"]
 
 FLASK_ROUTES: Final = PatchSet(Library("Flask", "3.1"), When.DECORATION)
 STARLETTE_ROUTES: Final = PatchSet(Library("Starlette", "1.11"), When.DECORATION)
-FASTAPI_ROUTES: Final = PatchSet(Library("FastAPI", "0.168"), When.DECORATION)
+FASTAPI_ROUTES: Final = PatchSet(Library("FastAPI", "0.168 to 0.171"), When.DECORATION)
 _REASON: Final = "Lets coordlib's decorators refuse to stand above a route."
 
 _latest_views: Final[WeakSet[FunctionType]] = WeakSet()

@@ -15,7 +15,7 @@ from coordlib.patches.thread_pools import track_job
 
 __all__ = ["ANYIO", "ASGIREF"]
 
-ANYIO: Final = PatchSet(Library("AnyIO", "4.16"), When.TRANSACTION)
+ANYIO: Final = PatchSet(Library("AnyIO", "4.16 to 4.17"), When.TRANSACTION)
 ASGIREF: Final = PatchSet(Library("asgiref", "3.14"), When.TRANSACTION)
 
 _REASON: Final = "Prevents the commit while a function that has written is still running on a thread."

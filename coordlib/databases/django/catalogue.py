@@ -15,7 +15,7 @@ from typing import Final
 
 from coordlib.patches import Library, Patch, When
 
-DJANGO: Final = Library("Django", "4.2 to 6.1")
+DJANGO: Final = Library("Django", "5.2 to 6.1")
 PSYCOPG_POOL: Final = Library("psycopg-pool", "3.3")
 
 DJANGO_LOOKUP: Final = Patch(

@@ -30,7 +30,7 @@ from coordlib.patches import Function, Library, PatchSet, When
 __all__ = ["THREADS", "serving"]
 
 # Applied when the process prepares to take part in the transactions of its callers.
-THREADS: Final = PatchSet(Library("AnyIO", "4.16"), When.CALLEE)
+THREADS: Final = PatchSet(Library("AnyIO", "4.16 to 4.17"), When.CALLEE)
 
 
 class _OwnThreads(NamedTuple):

@@ -74,9 +74,10 @@ def test_a_caller_that_has_nothing_to_commit_ends_quietly(cluster: coordlib.Clus
 
 @IN_ONE_THREAD
 def test_a_database_that_cannot_prepare_is_asked_whether_it_has_written(
-    cluster: coordlib.Cluster, tmp_path: Path
+    cluster: coordlib.Cluster, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     database = cluster.resource(SQLite("orders", tmp_path / "orders.db"))
+    request.addfinalizer(database.close)
     with cluster.transaction() as tx:
         tx.enlist(database).execute("CREATE TABLE orders (name)")
     with pytest.raises(TransactionAborted, match="expecting"), cluster.transaction() as tx:

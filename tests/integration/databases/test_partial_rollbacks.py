@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from django import db as django_db
 from django.db import connection, connections
-from django.db.transaction import atomic, on_commit, savepoint, savepoint_rollback
+from django.db.transaction import atomic, on_commit, savepoint_rollback
 from sqlalchemy import Connection, event, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.orm import Session
@@ -103,7 +103,7 @@ def test_a_retried_atomic_block_leaves_only_the_work_of_its_last_attempt(shop: S
 @pytest.mark.usefixtures("django")
 def test_a_savepoint_in_sql_can_be_rolled_back_twice(shop: Shop) -> None:
     with shop.transaction():
-        start = savepoint()
+        start = connection.savepoint()  # what `savepoint_create()` calls, which Django 5.2 lacks
         for name in "first", "second":
             shop.announce(name)
             savepoint_rollback(start)
