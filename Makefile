@@ -167,16 +167,14 @@ systemd: $(DEV) ## Run the deployment guide's units under a real systemd on thre
 servers: $(DEV) $(VENV)/.group-test-servers ## Run every application server with every framework (needs PostgreSQL and Redis)
 	REQUIRE_DATABASES=1 $(PY) -m pytest --verbose --all-frameworks tests/integration/test_application_servers.py $(ARGS)
 
-# These environments deliberately ignore constraints.txt. The newest Django needs a recent Python.
-NEWEST_PYTHON ?= python3.13
+# These environments deliberately ignore constraints.txt. The oldest drivers have wheels only up to Python 3.14.
 ADAPTERS := aiohttp|asyncpg|django|mariadb|mysqlclient|postgresql|psycopg2|sqlalchemy
 OLDEST := $(shell sed -nE 's/^($(ADAPTERS)) = \["([A-Za-z0-9-]+)[^>]*>=([0-9.]+).*/\2==\3/p' pyproject.toml)
 OLDEST += celery==5.4.0 dramatiq==1.17.0 huey==2.5.0 rq==2.6.1 # django-rq needs this version of RQ
 DATABASE_TESTS := tests/integration/databases
 versions: versions-oldest versions-newest ## Test the oldest and newest ORMs and drivers (needs the database servers)
 versions-%:
-	$(if $(filter newest,$*),$(NEWEST_PYTHON),$(PYTHON)) -m venv --clear build/$@
-	build/$@/bin/pip install --quiet 'pip>=25.1'
+	$(PYTHON) -m venv --clear build/$@
 	build/$@/bin/pip install --quiet --editable '.[mysqlclient]' --group test-integrations \
 		$(if $(filter oldest,$*),$(OLDEST))
 	build/$@/bin/pip list | grep -iE '^(asyncpg|django|mysqlclient|psycopg|psycopg2-binary|pymysql|sqlalchemy) '
@@ -188,11 +186,12 @@ versions-%:
 
 # DRIVER is psycopg, psycopg2 or asyncpg. Django does not support asyncpg.
 DRIVER ?= psycopg
+pinned = $(shell sed -n 's/^$(1)==/$(1)-/p' constraints.txt)
 ORM_SUITES := orm-suites-sqlalchemy $(if $(filter asyncpg,$(DRIVER)),,orm-suites-django)
 orm-suites: $(ORM_SUITES) ## Run SQLAlchemy's and Django's own tests inside transactions (needs PostgreSQL)
-orm-suites-sqlalchemy: build/orm-suites/sqlalchemy-2.1.10/.unpacked $(DEV)
+orm-suites-sqlalchemy: build/orm-suites/$(call pinned,sqlalchemy)/.unpacked $(DEV)
 	@$(PY) -m tests.orm_suites sqlalchemy $(<D) --driver $(DRIVER)
-orm-suites-django: build/orm-suites/django-5.2.20/.unpacked $(DEV)
+orm-suites-django: build/orm-suites/$(call pinned,django)/.unpacked $(DEV)
 	@$(PY) -m tests.orm_suites django $(<D) --driver $(DRIVER)
 build/orm-suites/%/.unpacked: | $(VENV)/.created
 	$(PY) -m pip download --quiet --no-deps --no-binary django,sqlalchemy --dest build/orm-suites $(subst -,==,$*)
@@ -262,15 +261,10 @@ $(VENV)/.extra-%: pyproject.toml constraints.txt | $(VENV)/.created
 	$(INSTALL) --editable '.[$*]'
 	@touch $@
 
-# The pip that comes with Python may be too old for dependency groups.
-$(VENV)/.recent-pip: | $(VENV)/.created
-	$(INSTALL) 'pip>=25.1'
-	@touch $@
-
-$(VENV)/.group-%: pyproject.toml constraints.txt | $(VENV)/.recent-pip
+$(VENV)/.group-%: pyproject.toml constraints.txt | $(VENV)/.created
 	$(INSTALL) --editable . --group $*
 	@touch $@
 
-$(DEV): pyproject.toml constraints.txt | $(VENV)/.recent-pip
+$(DEV): pyproject.toml constraints.txt | $(VENV)/.created
 	$(INSTALL) --editable . --group test-integrations --group lint
 	@touch $@

@@ -18,13 +18,16 @@ jobs:
     if: github.event_name == 'pull_request'
     runs-on: ubuntu-latest
     timeout-minutes: 20
+    strategy:
+      matrix:
+        python: ["3.14", "3.15"]
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: ${{ matrix.python }}
       - run: make lint
       - run: make test
 
@@ -34,14 +37,10 @@ jobs:
     # .ci/run installs Debian packages. The fault tests need privileges to create network namespaces and loop devices,
     # and an init process to reap the processes that they orphan.
     container:
-      image: debian:12
+      image: python:3.14-bookworm # Debian 12. Ray, which a guide uses, has no build for Python 3.15.
       options: --privileged --init --volume /dev:/dev
     steps:
-      - name: Install what the actions need
-        run: |
-          apt-get update -qq
-          apt-get install -y -qq --no-install-recommends bzip2 ca-certificates git
-          git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
@@ -62,8 +61,6 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: |
-            3.12
-            3.13
             3.14
             3.15
       - run: .ci/wheel
@@ -77,6 +74,6 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: make demo
       - run: make test ARGS="tests/unit tests/integration/test_local_dir.py tests/project/test_readme.py"

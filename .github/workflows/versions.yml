@@ -13,18 +13,23 @@ jobs:
   versions:
     runs-on: ubuntu-latest
     timeout-minutes: 90
-    # This is Debian 12 with a compiler. The newest packages use its Python 3.13, and the oldest use Debian's own 3.11.
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { packages: oldest, python: "3.14" }
+          - { packages: newest, python: "3.15" }
+    # This is Debian 12 with a compiler.
     container:
-      image: python:3.13-bookworm
+      image: python:${{ matrix.python }}-bookworm
       options: --init
     steps:
-      - name: Install Debian's Python, PostgreSQL, MariaDB and Redis
+      - name: Install PostgreSQL, MariaDB and Redis
         env:
           DEBIAN_FRONTEND: noninteractive
         run: |
           apt-get update -qq
-          apt-get install -y -qq --no-install-recommends python3-dev python3-venv libmariadb-dev pkg-config \
-            postgresql mariadb-server redis-server
+          apt-get install -y -qq --no-install-recommends libmariadb-dev pkg-config postgresql mariadb-server redis-server
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
@@ -35,4 +40,4 @@ jobs:
       - name: Install MySQL
         run: micromamba create --quiet --yes --prefix /opt/coordlib-mysql --override-channels -c conda-forge mysql-server
       # MySQL comes last on the PATH, so that its other programs do not hide the system's.
-      - run: PATH=$PATH:/opt/coordlib-mysql/bin make --keep-going versions PYTHON=/usr/bin/python3
+      - run: PATH=$PATH:/opt/coordlib-mysql/bin make versions-${{ matrix.packages }}

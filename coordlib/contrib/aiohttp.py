@@ -18,7 +18,6 @@ from coordlib import patches
 from coordlib.api.transactions.exports import ExportedCall, note_pool_wait
 from coordlib.contrib.web import HEADER
 from coordlib.contrib.web.caller import Origins
-from coordlib.errors import ConfigError
 from coordlib.patches import Function, Library, Patch, When
 from coordlib.system import fork
 
@@ -28,7 +27,7 @@ with fork.importing_extra("aiohttp"):
 __all__ = ["ClientMiddleware"]
 
 REQUEST: Final = Patch(
-    Library("aiohttp", "3.12 to 3.14"),
+    Library("aiohttp", "3.13 to 3.14"),
     "aiohttp.client",
     "ClientSession._request",
     When.CALLER,
@@ -63,13 +62,11 @@ class ClientMiddleware:
         origins: The services that take part. For services that share a gateway, add each one's path prefix.
 
     Raises:
-        ConfigError: A service is not of the form "http://host:port" or "http://host:port/prefix", or aiohttp is older
-            than version 3.12 or cannot be patched.
+        ConfigError: A service is not of the form "http://host:port" or "http://host:port/prefix", or aiohttp cannot
+            be patched.
     """
 
     def __init__(self, origins: str | Iterable[str]) -> None:
-        if not hasattr(aiohttp, "ClientMiddlewareType"):
-            raise ConfigError(f"aiohttp {aiohttp.__version__} has no client middleware: pip install 'aiohttp>=3.12'")
         self._origins = Origins(origins, keeps_method_after_302=True)
         REQUEST.install(_keep_middleware)
         patches.check()

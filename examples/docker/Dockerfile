@@ -1,6 +1,6 @@
 # An image that runs one member. The build context is the root of the repository.
 # docs/operate/deployment.md shows how to start three members with the Compose file in this folder.
-FROM python:3.13-slim
+FROM python:3.15-slim
 
 COPY pyproject.toml constraints.txt README.md LICENSE /src/
 COPY coordlib /src/coordlib

@@ -19,9 +19,6 @@ import psutil
 
 ROOT = Path(__file__).resolve().parents[2]
 PRELUDE = "import os, sys, time, coordlib; cluster = coordlib.Cluster.from_env()\n"
-NO_CPYTHON_TESTS = (
-    f"CPython's test suite is not installed: apt-get install libpython3.{sys.version_info.minor}-testsuite"
-)
 
 
 def service_of(**functions: Callable[..., object]) -> object:

@@ -136,7 +136,7 @@ def _parents_of(meta: Any) -> list[Parent]:
 def _keys_of(meta: Any) -> list[tuple[str, ...]]:
     """Return the columns of a model's primary key, and then those of its other unique keys."""
     keys = [
-        [field.name for field in getattr(meta.pk, "fields", [meta.pk])],  # a CompositePrimaryKey has several
+        [field.name for field in meta.pk_fields],  # a CompositePrimaryKey has several
         *([field.name] for field in meta.local_concrete_fields if field.unique and not field.primary_key),
         *meta.unique_together,
         *(constraint.fields for constraint in meta.total_unique_constraints),

@@ -13,7 +13,7 @@ from typing import Final
 
 from coordlib.patches import PYTHON, Library, Patch, When
 
-AIOHTTP: Final = Library("aiohttp", "3.12 to 3.14")
+AIOHTTP: Final = Library("aiohttp", "3.13 to 3.14")
 AIOSMTPLIB: Final = Library("aiosmtplib", "5.1")
 ANYIO: Final = Library("AnyIO", "4.16 to 4.17")
 ASGIREF: Final = Library("asgiref", "3.14")

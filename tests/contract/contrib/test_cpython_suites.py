@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 import coordlib
-from tests.support.programs import NO_CPYTHON_TESTS
+from tests.support.cpython import load_cpython_tests
 
-lock_tests = pytest.importorskip("test.lock_tests", reason=NO_CPYTHON_TESTS)
-mapping_tests = pytest.importorskip("test.mapping_tests", reason=NO_CPYTHON_TESTS)
+lock_tests = load_cpython_tests("lock_tests")
+mapping_tests = load_cpython_tests("mapping_tests")
 BarrierSuite: Any = lock_tests.BarrierTests
 MappingSuite: Any = mapping_tests.TestMappingProtocol
 

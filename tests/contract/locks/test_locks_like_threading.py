@@ -16,9 +16,10 @@ import pytest
 
 import coordlib
 import coordlib.types
-from tests.support.programs import NO_CPYTHON_TESTS, Background
+from tests.support.cpython import load_cpython_tests
+from tests.support.programs import Background
 
-lock_tests = pytest.importorskip("test.lock_tests", reason=NO_CPYTHON_TESTS)
+lock_tests = load_cpython_tests("lock_tests")
 
 NOT_APPLICABLE = {
     "test_repr": "our repr() omits the state, which would need a request",
@@ -84,7 +85,7 @@ def test_locks_pass_the_cpython_test(
 
 
 def test_a_reentrant_lock_reports_its_depth_only_to_its_holder(cluster: coordlib.Cluster) -> None:
-    """CPython's suite has such a test only in later releases of 3.11 than Debian's."""
+    """The release of CPython's suite that we run has no such test."""
     lock = cluster.rlock("depth")
     assert lock._recursion_count() == 0
     with lock:

@@ -36,6 +36,8 @@ def _enter_own_mounts() -> str | None:
     missing = [package for program, package in PACKAGE_OF_PROGRAM.items() if shutil.which(program) is None]
     if missing:
         return f"programs are missing. Install them with: apt-get install {' '.join(missing)}"
+    if shutil.which("micromamba") is None:
+        return "it needs micromamba, to install Python on the hosts"
     before = os.readlink("/proc/self/ns/mnt")
     use_own_mounts()
     if os.readlink("/proc/self/ns/mnt") == before:

@@ -12,6 +12,7 @@ import re
 import shutil
 import subprocess
 import sys
+import sysconfig
 import uuid
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -25,9 +26,9 @@ from tests.support.clusters import SECRET
 from tests.support.programs import ROOT, host_of, until
 
 RELEASE = "bookworm"
-PYTHON_VERSION = "3.11"  # of that release
+PYTHON = "/opt/python"  # on the hosts; it comes from conda-forge, because Debian's is too old
 TREE = ROOT / "build/systemd" / RELEASE
-PACKAGES = "systemd,systemd-sysv,dbus,python3,python3-venv"
+PACKAGES = "systemd,systemd-sysv,dbus"
 UNITS = "/etc/systemd/system"
 BIN = "/srv/shop/.venv/bin"
 WAIT_SECONDS = 150  # longer than the 90 seconds after which systemd kills a unit, so that the journal shows it
@@ -62,17 +63,20 @@ def bootstrap_debian() -> None:
 
 
 def install_application(directory: Path) -> Path:
-    """Return a root directory that adds the application, gunicorn and this checkout's coordlib to `TREE`."""
+    """Return a root directory that adds Python, the application, gunicorn and this checkout's coordlib to `TREE`."""
     image = _mount_overlay(TREE, directory)
     wheels = image / "wheels"
     pip = (sys.executable, "-m", "pip")
     run(*pip, "wheel", "--no-deps", "--wheel-dir", wheels, ROOT, seconds=INSTALL_SECONDS)
-    options = (f"--python-version={PYTHON_VERSION}", "--only-binary=:all:", f"--constraint={ROOT}/constraints.txt")
+    options = ("--only-binary=:all:", f"--constraint={ROOT}/constraints.txt")
     run(*pip, "download", *options, "--dest", wheels, *wheels.iterdir(), "gunicorn", seconds=INSTALL_SECONDS)
+    conda = ("micromamba", "create", "--quiet", "--yes", "--override-channels", "--channel=conda-forge")
+    python = f"python={sysconfig.get_python_version()}"
+    run(*conda, f"--prefix={image}{PYTHON}", f"--relocate-prefix={PYTHON}", python, seconds=INSTALL_SECONDS)
     shutil.copytree(Path(__file__).with_name("shop"), image / "srv/shop/shop")
     inside = ("chroot", image, "env", "--ignore-environment", "PATH=/usr/bin:/usr/sbin")
     run(*inside, "useradd", "--system", "--create-home", "shop")
-    run(*inside, "python3", "-m", "venv", "/srv/shop/.venv")
+    run(*inside, f"{PYTHON}/bin/python", "-m", "venv", "/srv/shop/.venv")
     run(*inside, f"{BIN}/pip", "install", "--no-index", "--find-links", "/wheels", "coordlib", "gunicorn")
     return image
 

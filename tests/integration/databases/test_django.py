@@ -55,9 +55,7 @@ READ_COMMITTED = r'"isolation_level": "read committed" in DATABASES\["default"\]
 
 only_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 only_mysql = pytest.mark.parametrize("database", ["mariadb", "mysql"], indirect=True)
-needs_pool = pytest.mark.skipif(
-    django.VERSION < (5, 1) or not psycopg_any.is_psycopg3, reason="the pool needs Django 5.1 and psycopg 3"
-)
+needs_pool = pytest.mark.skipif(not psycopg_any.is_psycopg3, reason="the pool needs psycopg 3")
 
 
 def run(sql: str, *parameters: object, alias: str = "default") -> list[Any]:

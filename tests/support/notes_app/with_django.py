@@ -9,7 +9,6 @@ from types import ModuleType
 from typing import Any
 
 import django
-import pytest
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.handlers.asgi import ASGIHandler
@@ -142,8 +141,6 @@ def _databases(databases: dict[str, Any]) -> Iterator[None]:
 
 
 async def start(service: Service, variant: str) -> None:
-    if variant == "pool" and django.VERSION < (5, 1):
-        pytest.skip("this version of Django has no pool")
     database = {
         "ENGINE": "django.db.backends.postgresql",
         "NAME": "postgres",

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 
-import django
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.asgi import get_asgi_application
@@ -21,7 +20,7 @@ cluster.start()
 
 address = conninfo_to_dict(os.environ["CONNINFO"])
 database = address.pop("dbname")
-pool = {"pool": {"min_size": int(os.environ["POOL_SIZE"])}} if django.VERSION >= (5, 1) else {}
+pool = {"pool": {"min_size": int(os.environ["POOL_SIZE"])}}
 settings.configure(
     ROOT_URLCONF=__name__,
     ALLOWED_HOSTS=["*"],
