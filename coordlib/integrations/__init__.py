@@ -16,6 +16,7 @@ then. The triggers are:
 
 * `CREATION` and `START`, when a cluster object is created and started;
 * `DECORATION`, when one of coordlib's decorators is applied to a function;
+* `LOCK`, when a lock is about to be acquired;
 * `TRANSACTION`, when a middleware is set up or a transaction is about to be begun or joined;
 * `VIEW_BATCH`, when a projection, which keeps a database's tables up to date from events, is about to run its handlers;
 * `MAY_BE_CALLEE`, at any sign that this process may serve calls as part of another process's transaction;
@@ -42,7 +43,16 @@ from coordlib.frameworks import iterator_attributes, task_detectors, upload_find
 from coordlib.integrations.arguments import ITERATOR_ATTRIBUTES, find_uploads
 from coordlib.integrations.routes import is_new_view
 from coordlib.integrations.tasks import is_task
-from coordlib.system.triggers import CREATION, DECORATION, MAY_BE_CALLEE, SERVING_CALL, START, TRANSACTION, VIEW_BATCH
+from coordlib.system.triggers import (
+    CREATION,
+    DECORATION,
+    LOCK,
+    MAY_BE_CALLEE,
+    SERVING_CALL,
+    START,
+    TRANSACTION,
+    VIEW_BATCH,
+)
 
 if TYPE_CHECKING:
     # These modules are imported by name. Listing them lets a bundler such as PyInstaller find them.
@@ -52,6 +62,7 @@ if TYPE_CHECKING:
         flask,
         huey,
         hypercorn,
+        lock_rule,
         orms,
         rq,
         thread_jobs,
@@ -67,6 +78,11 @@ __all__ = ["ADAPTERS", "MODULES", "register"]
 # fires after the application has imported the library's module. It is written as "module:attribute", relative to this
 # package.
 TABLE: Final = (
+    *((trigger, "django.db", "lock_rule:watch_django") for trigger in (CREATION, START, LOCK)),
+    *((trigger, "sqlalchemy", "lock_rule:watch_connections") for trigger in (CREATION, START, LOCK)),
+    *((trigger, "sqlalchemy.orm", "lock_rule:watch_sessions") for trigger in (CREATION, START, LOCK)),
+    (LOCK, "django.db", "lock_rule:warn_of_django"),
+    (LOCK, "sqlalchemy", "lock_rule:warn_of_sqlalchemy"),
     (DECORATION, "fastapi", "routes:FASTAPI_ROUTES.install"),
     (DECORATION, "flask", "routes:watch_flask"),
     (DECORATION, "starlette.routing", "routes:watch_starlette"),

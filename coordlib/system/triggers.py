@@ -18,7 +18,17 @@ from typing import Final
 
 from coordlib.system import fork
 
-__all__ = ["CREATION", "DECORATION", "MAY_BE_CALLEE", "SERVING_CALL", "START", "TRANSACTION", "VIEW_BATCH", "Trigger"]
+__all__ = [
+    "CREATION",
+    "DECORATION",
+    "LOCK",
+    "MAY_BE_CALLEE",
+    "SERVING_CALL",
+    "START",
+    "TRANSACTION",
+    "VIEW_BATCH",
+    "Trigger",
+]
 
 
 class Trigger:
@@ -72,6 +82,9 @@ START: Final = Trigger()
 
 DECORATION: Final = Trigger()
 """`@locked`, `@transactional` or `@leader_only` is being applied to a function."""
+
+LOCK: Final = Trigger()
+"""A lock is about to be acquired."""
 
 TRANSACTION: Final = Trigger()
 """A middleware is being set up, or a transaction is about to be begun or joined."""

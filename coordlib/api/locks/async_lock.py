@@ -36,7 +36,6 @@ class AsyncLock(LockBase, AsyncBlock):
     async def release(self, *, wait: bool = True) -> None:
         """Release the lock that the calling task acquired. See `Lock.release`."""
         await self._node.arun(self._release_gen(wait), "locks.release", self.name)
-        self._warn_of_early_release()
 
     async def locked(self) -> bool:
         """Return True if a new acquisition would have to wait."""

@@ -9,6 +9,7 @@ Both are recorded in context variables, so a task inherits the holds and the kee
 
 from __future__ import annotations
 
+from collections.abc import Container
 from contextvars import ContextVar
 from typing import Final, Protocol
 from weakref import ref
@@ -16,12 +17,13 @@ from weakref import ref
 from coordlib.api.base import Node
 from coordlib.api.locks.acquisition import Acquisition, KeeperView
 from coordlib.api.locks.grants import GrantState
+from coordlib.api.locks.rows import explain_early_release
 from coordlib.api.owners import Owner, describe_owner
-from coordlib.errors import ForkedError, LockLost
+from coordlib.errors import ForkedError, LockLost, UsageError
 from coordlib.operations.request import OpGen, SessionState
 from coordlib.system.threads import may_wait
 
-__all__ = ["Hold", "LockKeeper", "context_holds", "current_keeper", "enter_keeper", "hold_references"]
+__all__ = ["Hold", "LockKeeper", "context_holds", "current_keeper", "enter_keeper", "hold_references", "row_locks"]
 
 
 # --- holds ------------------------------------------------------------------------------------------------
@@ -90,6 +92,7 @@ class Hold:
 
         Raises:
             LockLost: The lock had been lost.
+            UsageError: A database transaction has uncommitted writes under the lock. See `rows`.
             ForkedError: The lock belongs to the parent process.
         """
         acquisition = self.acquisition
@@ -102,7 +105,9 @@ class Hold:
         users_left = acquisition.drop(self)
         if users_left is None:
             return False
+        why_too_early = ""
         if users_left == 0:
+            why_too_early = explain_early_release(acquisition)
             if wait and may_wait():  # the garbage collector may run this on a thread of coordlib, which must not wait
                 was_held_in_cluster = yield from acquisition.release_gen()
                 was_held = was_held and was_held_in_cluster
@@ -114,6 +119,8 @@ class Hold:
                 "process may have held it in the meantime",
                 token=acquisition.token,
             )
+        if why_too_early:
+            raise UsageError(why_too_early, lock=acquisition.name)
         return True
 
     def abandon(self) -> None:
@@ -137,6 +144,27 @@ def context_holds() -> list[Hold]:
     """
     holds = [reference() for reference in hold_references.get()]
     return [hold for hold in holds if hold is not None and (hold.is_block or hold.is_open)]
+
+
+def row_locks(in_use: Container[Acquisition] = ()) -> list[Acquisition]:
+    """
+    Return the caller's locks that protect the rows that it reads and changes, oldest first.
+
+    The lock of an enclosing block counts even if it has been lost. A lost lock from `acquire()` may have been forgotten
+    long ago, as one with a ttl can be, so it counts only if it is among those that the caller's work has `in_use`.
+    """
+    locks = []
+    for reference in hold_references.get():
+        hold = reference()
+        if hold is None or not hold.is_open:
+            continue
+        lock = hold.acquisition
+        spec = lock.spec
+        if not spec.protects_rows or spec.permits != 1 or spec.is_internal:
+            continue
+        if lock.session.state is not SessionState.INHERITED and (hold.is_block or lock in in_use or not lock.lost):
+            locks.append(lock)
+    return locks
 
 
 # --- keepers ----------------------------------------------------------------------------------------------

@@ -21,7 +21,6 @@ owner could never hand a lock over. So only a caller that has never acquired thr
 from __future__ import annotations
 
 import logging
-import warnings
 from collections.abc import Callable
 from typing import Any, Final
 from weakref import WeakSet
@@ -33,10 +32,10 @@ from coordlib.api.locks.holds import Hold, context_holds, current_keeper, hold_r
 from coordlib.api.locks.inspection import Contender, LockInfo
 from coordlib.api.locks.spec import LockSpec
 from coordlib.api.owners import Owner, current_owner, has_finished
-from coordlib.databases.django.atomic_blocks import explain_early_release
 from coordlib.errors import CoordError, FlavourError, LockCancelled, LockLost, LockTimeout, NotHolder, UsageError
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import OpGen
+from coordlib.system import triggers
 
 __all__ = ["Lock", "LockBase"]
 
@@ -123,6 +122,7 @@ class LockBase:
         """
         if self._spec.on_lost is cancel_task and not is_awaited:
             raise FlavourError("a thread cannot be cancelled: on_lost=cancel_task needs `async with`")
+        triggers.LOCK.fire()
         owner = current_owner()
         attempt = self._new_acquisition(  # this sends nothing yet
             self._spec, timeout, owner, context_holds, blocks_thread=not is_awaited, is_reentrant=self._is_reentrant
@@ -248,23 +248,6 @@ class LockBase:
             "Call release() on the same object as acquire(), not on a second object with the same name"
         )
 
-    def _warn_of_early_release(self) -> None:
-        """
-        Warn if the lock passes on before Django has committed the `atomic()` block that the caller is in.
-
-        The public methods call this themselves, so that the warning points at the application. A `with` block does so
-        on entry, because one that begins inside `atomic()` also ends inside it.
-        """
-        why = explain_early_release()
-        if not why or self._spec.is_internal:
-            return
-        if current_keeper(self._node) is not None or (self._is_reentrant and self._is_owned()):
-            return  # a transaction or an outer hold keeps the lock for longer
-        # The lock's name is left out, because Python remembers every distinct message, and names are unlimited.
-        subject = f"the lock of {self._spec.function}()" if self._spec.function else "the lock"
-        advice = f'If {subject} protects no rows, call warnings.filterwarnings("ignore", "this lock would pass on")'
-        warnings.warn(f"{why}. {advice}", RuntimeWarning, stacklevel=3)
-
     def _is_owned(self) -> bool:
         """Return True if the caller holds the lock. `threading.Condition` calls this too."""
         return any(hold.is_open for hold in self._own_holds(current_owner()))
@@ -272,7 +255,6 @@ class LockBase:
     # -- entering and leaving blocks
 
     async def __aenter__(self) -> Grant:
-        self._warn_of_early_release()
         try:
             return await self._node.arun(
                 self._acquire_gen(self._spec.timeout, is_block=True, is_awaited=True), "locks.acquire", self.name
@@ -364,11 +346,11 @@ class Lock(LockBase):
     `session_ttl` seconds, the lock is lost.
 
     Entering a `with` block raises `LockTimeout` or `LockCancelled` where `acquire` would return None. Leaving it raises
-    `LockLost` if the lock was lost, unless the block is already raising another exception.
+    `LockLost` if the lock was lost, or the `UsageError` of `release` if writes under it are still uncommitted, unless
+    the block is already raising another exception.
     """
 
     def __enter__(self) -> Grant:
-        self._warn_of_early_release()
         try:
             return self._node.run(self._acquire_gen(self._spec.timeout, is_block=True), "locks.acquire", self.name)
         except LockTimeout as error:
@@ -428,9 +410,10 @@ class Lock(LockBase):
         Raises:
             NotHolder: The caller does not hold the lock. Nothing was released.
             LockLost: The lock had already been lost, so another process may have held it in the meantime.
+            UsageError: A Django or SQLAlchemy transaction has written under the lock, and has not committed yet. The
+                lock was released, and that transaction can only roll back.
         """
         self._node.run(self._release_gen(wait), "locks.release", self.name)
-        self._warn_of_early_release()
 
     def locked(self) -> bool:
         """Return True if a new acquisition would have to wait."""

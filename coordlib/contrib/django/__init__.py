@@ -20,9 +20,8 @@ from django.http.response import HttpResponseBase
 from coordlib import Cluster
 from coordlib.api.context.lookup import request_scope
 from coordlib.api.context.scope import leave_finished_transactions
-from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import Lock
-from coordlib.api.locks.spec import LockOptions, lock_spec
+from coordlib.api.locks.spec import LockOptions
 from coordlib.contrib.common import cluster_of
 from coordlib.contrib.web import VOTE_HEADER
 from coordlib.contrib.web.after_vote import ResponseBody
@@ -31,7 +30,6 @@ from coordlib.contrib.web.headers import ENVIRON_KEY
 from coordlib.contrib.web.paths import JoinablePaths
 from coordlib.contrib.web.responses import MiddlewareResponse
 from coordlib.credentials import hides_credentials
-from coordlib.databases.django.atomic_blocks import explain_early_release
 from coordlib.databases.django.internals import Connection
 from coordlib.databases.django.migrations import deconstruct_default
 from coordlib.databases.django.patching import View, response_for_exception, wrap_views
@@ -40,7 +38,7 @@ from coordlib.databases.django.resource import Django
 from coordlib.databases.django.row_locks import lock_tables
 from coordlib.databases.django.thread_locals import THREAD_LOCALS, declared_thread_locals
 from coordlib.databases.row_locks import LockingBlock
-from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted, UsageError
+from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted
 from coordlib.ids.layout import DEFAULT, Layout
 from coordlib.integrations.observers import join_observers
 from coordlib.txn.orms import process_hook_states
@@ -96,33 +94,6 @@ def id_default(name: str, /, **layout_fields: Unpack[_LayoutFields]) -> Callable
     return mint
 
 
-class _DjangoLock(Lock):
-    """A lock that raises UsageError if it is acquired inside Django's `atomic()` block."""
-
-    def __init__(self, cluster: Cluster, name: str, options: LockOptions) -> None:
-        super().__init__(lock_spec(cluster._node, name, 1, **options))
-        self._find_transaction = cluster._find_transaction
-
-    def __enter__(self) -> Grant:
-        self._refuse_in_atomic()
-        return super().__enter__()
-
-    async def __aenter__(self) -> Grant:
-        self._refuse_in_atomic()
-        return await super().__aenter__()
-
-    def acquire(self, blocking: bool = True, timeout: float | None = -1) -> Grant | None:
-        self._refuse_in_atomic()
-        return super().acquire(blocking, timeout)
-
-    def _refuse_in_atomic(self) -> None:
-        # A transaction keeps its locks until the registered databases have committed, so those are safe.
-        safe_aliases = () if self._find_transaction() is None else aliases_of(self._find_transaction)
-        problem = explain_early_release(safe_aliases)
-        if problem:
-            raise UsageError(problem)
-
-
 def lock(name: str, **options: Unpack[LockOptions]) -> Lock:
     """
     Return the distributed lock called `name`. The options are those of `Cluster.lock`.
@@ -132,16 +103,13 @@ def lock(name: str, **options: Unpack[LockOptions]) -> Lock:
         with lock("report"), transaction.atomic():
             build_report()
 
-    Acquiring it inside `atomic()` raises `UsageError`, because the lock would be released before the commit. This also
-    applies to `ATOMIC_REQUESTS`, but not to coordlib's own transactions or to those of `TestCase`.
-
     The cluster comes from the setting `COORDLIB_HANDLE`, which is a `Cluster` or its import path, and defaults to a
     client that is configured from the environment.
 
     Raises:
         ConfigError: The setting does not refer to a `Cluster`.
     """
-    return _DjangoLock(_cluster(), name, options)
+    return _cluster().lock(name, **options)
 
 
 def register_databases() -> None:

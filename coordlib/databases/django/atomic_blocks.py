@@ -1,14 +1,13 @@
 """
-Finding the `atomic()` blocks around the caller, so that no lock passes on and no hook runs before they have committed.
+Finding the `atomic()` blocks around the caller, so that no hook runs before they have committed.
 
-Every lock and `cluster.on_commit` look for them, whether or not a database is registered. So this module must not
-import or configure Django, load a database's backend, or fail on a version of Django that coordlib does not support.
+`cluster.on_commit` looks for them whether or not a database is registered. So this module must not import or configure
+Django, load a database's backend, or fail on a version of Django that coordlib does not support.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
@@ -19,7 +18,7 @@ from coordlib.operations.aio import running_loop
 if TYPE_CHECKING:
     from coordlib.databases.django.internals import Connection
 
-__all__ = ["explain_early_release", "last_used", "open_atomic_blocks"]
+__all__ = ["last_used", "open_atomic_blocks"]
 
 last_used: Final[ContextVar[dict[str, Connection]]] = ContextVar("coordlib_django_connections")
 """
@@ -28,23 +27,6 @@ The connections on which a coroutine's `sync_to_async` calls last ran, by alias.
 The module `lookup` sets this on the worker thread, and asgiref copies the change back to the coroutine when the call
 returns.
 """
-
-
-def explain_early_release(exempt_aliases: Collection[str] = ()) -> str:
-    """Return an error message if the caller is in an `atomic()` block that a lock would not outlast, or else ""."""
-    if "django.db" not in sys.modules:
-        return ""
-    with suppress(Exception):  # another version of Django may lack anything that is used here
-        for wrapper in _opened_connections():
-            if wrapper.alias not in exempt_aliases and _is_in_atomic(wrapper):
-                return (
-                    f"this lock would pass on before the enclosing atomic() block of {wrapper.alias!r} commits, so its "
-                    "next holder could read stale rows. Take the lock outside of that block; with ATOMIC_REQUESTS, "
-                    "decorate the view with @transaction.non_atomic_requests. Or register the database, and replace "
-                    "the block by a transaction, which keeps its locks until it has committed: "
-                    "`with cluster.transaction(), cluster.lock(name):` also works with ATOMIC_REQUESTS"
-                )
-    return ""
 
 
 def open_atomic_blocks() -> list[CommitRegistrar]:
@@ -64,13 +46,11 @@ def _will_run_hooks(wrapper: Any) -> bool:
 
 
 def _opened_connections() -> list[Any]:
-    """Return the Django connections that the current thread or coroutine has already used."""
+    """Return the Django connections that the current thread has already used."""
     connections = sys.modules["django.db"].connections
     if "settings" not in vars(connections):
         return []  # there is no connection yet, and listing them would load the project's settings
     wrappers: list[Any] = connections.all(initialized_only=True)
-    if running_loop() is not None:
-        wrappers += [connection.wrapper for connection in last_used.get({}).values()]
     return wrappers
 
 

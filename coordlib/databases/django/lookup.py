@@ -81,7 +81,7 @@ def _look_up(guard: Guard, alias: str) -> Connection:
     if own.is_internal or asyncio._get_running_loop() is not None:
         return own
 
-    # Remember the connection for `callers_connection` and `explain_early_release`.
+    # Remember the connection for `callers_connection`.
     by_alias = last_used.get({})
     if by_alias.get(alias) is not own:
         last_used.set({**by_alias, alias: own})

@@ -1,0 +1,229 @@
+"""
+The rule by which a lock protects the rows that an ORM changes under it.
+
+Invariant: a database transaction that has written under a lock commits only while that lock is held. Otherwise the next
+holder would read the old rows, and one of the two would overwrite the other. For the same reason, a transaction cannot
+write under a lock after it has read there from a snapshot that is older than the lock.
+
+The adapters in `coordlib.integrations.lock_rule` keep a `WatchedTransaction` for each transaction of an ORM, report its
+statements, and call `check_commit`. `Hold.release_gen` calls `explain_early_release`. Databases that take part in one
+of coordlib's transactions are not watched, because that transaction keeps its locks itself.
+
+Keeping the lock until the commit instead would stall a server whose threads all wait for that lock, because the holder
+needs one of them in order to commit. That would show only under load, whereas a refusal shows at the first request.
+"""
+
+from __future__ import annotations
+
+import re
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Container, Sequence
+from typing import Final
+from weakref import WeakKeyDictionary, WeakSet
+
+from coordlib.api.locks.acquisition import Acquisition, moments
+from coordlib.api.locks.grants import GrantState
+from coordlib.api.owners import Owner, current_owner, has_finished
+from coordlib.errors import UsageError
+from coordlib.sql.lexer import Dialect
+from coordlib.sql.snapshots import ISOLATION_QUERIES, SNAPSHOT_LEVELS, reads_snapshot, takes_snapshot
+from coordlib.sql.statements import Impact, describe, read_savepoint
+from coordlib.sql.vocabulary import ROW_CHANGES
+
+__all__ = ["WatchedStatements", "WatchedTransaction", "explain_early_release"]
+
+QUOTED_LENGTH_MAX: Final = 160
+
+_writers: Final[WeakKeyDictionary[Acquisition, WeakSet[WatchedTransaction]]] = WeakKeyDictionary()
+
+
+def explain_early_release(acquisition: Acquisition) -> str:
+    """
+    Stop the transactions that have uncommitted writes under a lock from committing, because it is being released.
+
+    Return the error message, or "" if there are none.
+    """
+    writers = _writers.pop(acquisition, None)
+    if writers is None:
+        return ""
+    problems = [writer.note_release(acquisition) for writer in list(writers)]
+    return next(filter(None, problems), "")
+
+
+class WatchedTransaction(ABC):
+    """
+    The locks under which one transaction of an ORM has written.
+
+    Attributes:
+        refusal: The reason why it can never commit, or "".
+    """
+
+    refusal = ""
+
+    def __init__(self) -> None:
+        self._written: dict[Acquisition, Owner] = {}  # with the thread or task that wrote first
+
+    @abstractmethod
+    def would_commit(self, lock: Acquisition) -> bool:
+        """Return False if the application has already committed or discarded what it wrote under `lock`."""
+
+    @abstractmethod
+    def describe(self) -> str:
+        """Name the transaction, in words that can follow "before"."""
+
+    @abstractmethod
+    def remedy(self, name: str) -> str:
+        """Show how to use the lock `name` correctly."""
+
+    @property
+    def has_writes(self) -> bool:
+        return bool(self._written)
+
+    def note_write(self, locks: Sequence[Acquisition]) -> None:
+        for lock in locks:
+            if lock not in self._written:
+                self._written[lock] = current_owner()
+                _writers.setdefault(lock, WeakSet()).add(self)
+
+    def note_release(self, lock: Acquisition) -> str:
+        """Return an error message if `lock` is being released too early. The transaction can then never commit."""
+        writer = self._written.get(lock)
+        if writer is None:
+            return ""
+        if _runs_in_background(writer, lock):
+            self._written.pop(lock, None)
+            return ""
+        if not self.would_commit(lock):
+            return ""
+        problem = self._describe_early_release(lock)
+        self.refusal = self.refusal or problem
+        return problem
+
+    def check_commit(self) -> None:
+        """Raise `UsageError` or `StaleGrant` if the transaction must not commit. The caller then rolls it back."""
+        if self.refusal:
+            raise UsageError(self.refusal)
+        for lock in self._written.copy():
+            if lock.state == GrantState.RELEASED:  # by one of coordlib's transactions, or after an interrupt
+                raise UsageError(self._describe_early_release(lock))
+            lock.ensure_held()
+
+    def _describe_early_release(self, lock: Acquisition) -> str:
+        return (
+            f"lock {lock.name!r} was released before {self.describe()} had committed the changes made under it. The "
+            f"next holder could overwrite them, so that transaction can only roll back. {self.remedy(lock.name)}. Or "
+            "use cluster.transaction() with a registered database, which keeps its locks until it has committed. If "
+            "this lock protects no rows, create it with protects_rows=False"
+        )
+
+
+def _runs_in_background(writer: Owner, lock: Acquisition) -> bool:
+    """
+    Return True if `writer` is a task that has inherited `lock` from another one, which has not waited for it.
+
+    A thread never counts, because frameworks run the holder's own code on their worker threads.
+    """
+    if isinstance(writer, threading.Thread) or isinstance(lock.owner, threading.Thread):
+        return False
+    return writer not in (lock.owner, current_owner()) and not has_finished(writer)
+
+
+class WatchedStatements(WatchedTransaction):
+    """
+    A transaction on one connection, which is judged by the text of its statements.
+
+    Args:
+        began_unseen: Whether it began before coordlib watched the ORM, so that it may already have a snapshot.
+    """
+
+    _first_read = ""  # the statement that took the snapshot, if the isolation level has one
+    _snapshot_moment: int | None = None
+    _isolation: object = None  # asked of the server, and only if it matters
+
+    def __init__(self, dialect: Dialect, *, began_unseen: bool = False) -> None:
+        super().__init__()
+        self._dialect = dialect
+        self._read_under: dict[Acquisition, bool] = {}  # True if a read has used a snapshot from before that lock
+        # The locks that had writes when each savepoint was set. A savepoint from before the first write is left out.
+        self._savepoints: dict[str, set[Acquisition]] = {}
+        if began_unseen and dialect in ISOLATION_QUERIES:
+            self._snapshot_moment = -1
+
+    @property
+    def used_locks(self) -> Container[Acquisition]:
+        """The locks under which it has run a statement."""
+        return self._read_under
+
+    def is_ended_by(self, text: str, word: str) -> bool:
+        """Return True if the statement commits or rolls back the whole transaction, which its ORM does not notice."""
+        if word == "rollback":
+            return read_savepoint(text, self._dialect) is None
+        return word in ("commit", "end", "abort")
+
+    def note_statement(
+        self, text: str, word: str, locks: Sequence[Acquisition], ask: Callable[[str], Sequence[object]]
+    ) -> None:
+        """
+        Record a statement that is about to run under `locks`, or raise `UsageError` if it must not run.
+
+        Args:
+            word: The `first_word` of the text.
+            ask: Runs a query in this transaction, and returns its row.
+        """
+        if self._snapshot_moment is None and takes_snapshot(text, word, self._dialect):
+            self._snapshot_moment = next(moments)
+            self._first_read = text
+        if word in ("savepoint", "rollback"):
+            if self._written or self._savepoints:
+                self._note_savepoint(text)
+            return
+        if not locks:
+            return
+        for lock in locks:
+            is_newer = self._snapshot_moment is not None and lock.granted_moment > self._snapshot_moment
+            if not self._read_under.get(lock):
+                self._read_under[lock] = is_newer and reads_snapshot(text, word, self._dialect)
+        if word in ROW_CHANGES or self._is_write(text):
+            self._refuse_stale_write(locks, ask)
+            self.note_write(locks)
+
+    def _is_write(self, text: str) -> bool:
+        """Return True for a write or a bare call of an unknown function, but not if that is applied to a table."""
+        statement = describe(text, self._dialect)
+        is_call = Impact.MAY_WRITE in statement.impact and not statement.is_table_query
+        return is_call or Impact.WRITES in statement.impact
+
+    def _note_savepoint(self, text: str) -> None:
+        match read_savepoint(text, self._dialect):
+            case ("savepoint", name):
+                self._savepoints[name] = set(self._written)
+            case ("rollback", name):
+                earlier = self._savepoints.get(name, ())
+                self._written = {lock: writer for lock, writer in self._written.items() if lock in earlier}
+
+    def _refuse_stale_write(self, locks: Sequence[Acquisition], ask: Callable[[str], Sequence[object]]) -> None:
+        stale = [lock for lock in locks if self._read_under[lock]]
+        if not stale:
+            return
+        if self._isolation is None:
+            # The level may come from the ORM, the driver, the server's settings or a statement. Only the server knows.
+            (self._isolation,) = ask(ISOLATION_QUERIES[self._dialect])
+        if self._isolation not in SNAPSHOT_LEVELS:
+            return
+        statement = f"`{self._quote(self._first_read)}`" if self._first_read else "an earlier statement"
+        self.refusal = (
+            f"{self.describe()} has read under lock {stale[0].name!r} from a snapshot that {statement} took before "
+            "the lock was acquired. It may have missed the previous holder's changes, so it cannot write, and can only "
+            "roll back. Take the lock before that statement, commit or roll back just before you take it, or use the "
+            "isolation level READ COMMITTED. If this lock protects no rows, create it with protects_rows=False"
+        )
+        raise UsageError(self.refusal)
+
+    def _quote(self, text: str) -> str:
+        """Shorten a statement for an error message, and leave out its literals, which may be secrets."""
+        quotes = "['$]" if self._dialect is Dialect.POSTGRESQL else "['\"]"
+        text, *rest = re.split(quotes, text, maxsplit=1)
+        text = re.sub(r"(?i)\b(select) .{40,}? (from) ", r"\1 ... \2 ", " ".join(text.split()), count=1)
+        text = re.sub(r"\b\d\w*", "?", text)
+        return f"{text[:QUOTED_LENGTH_MAX]} ..." if rest or len(text) > QUOTED_LENGTH_MAX else text

@@ -1,0 +1,76 @@
+"""
+Reporting what an ORM does to `coordlib.api.locks.rows`, which explains the rule that locks protect rows.
+
+These functions are called as soon as a cluster object is created or started, because a transaction can take its
+snapshot before the process takes its first lock. They are called again at each lock, in case the ORM was imported
+later. Each imports its adapter only if the ORM's version is supported, and never fails.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import sys
+from functools import cache
+from typing import Final
+
+__all__ = ["warn_of_django", "warn_of_sqlalchemy", "watch_connections", "watch_django", "watch_sessions"]
+
+BOUNDS: Final = {"django": ("4.2", "6.2"), "sqlalchemy": ("2.0.22", "2.2")}
+"""The first supported version of each ORM, and the first later one that is not. The extras have the same bounds."""
+
+
+def watch_django() -> None:
+    if _is_supported("django"):
+        from coordlib.integrations.lock_rule import django
+
+        django.PATCHES.install()
+
+
+@cache
+def watch_connections() -> None:
+    if _is_supported("sqlalchemy"):
+        from coordlib.integrations.lock_rule import connections
+
+        connections.install()
+
+
+@cache
+def watch_sessions() -> None:
+    if _is_supported("sqlalchemy"):
+        from coordlib.integrations.lock_rule import sessions
+
+        sessions.install()
+
+
+def warn_of_django() -> None:
+    _warn_if_unsupported("django")
+
+
+def warn_of_sqlalchemy() -> None:
+    _warn_if_unsupported("sqlalchemy")
+
+
+def _warn_if_unsupported(orm: str) -> None:
+    if not _is_supported(orm):
+        logging.getLogger("coordlib").warning(
+            "locks do not protect the rows that %s %s changes, because coordlib supports only versions from %s to "
+            "before %s. Commit before you release a lock: nothing checks that",
+            orm,
+            _version_of(orm),
+            *BOUNDS[orm],
+            extra={"event": "lock.rows-unprotected"},
+        )
+
+
+def _is_supported(orm: str) -> bool:
+    first, end = BOUNDS[orm]
+    return _numbers(first) <= _numbers(_version_of(orm)) < _numbers(end)
+
+
+def _version_of(orm: str) -> str:
+    return str(getattr(sys.modules.get(orm), "__version__", "of an unknown version"))
+
+
+def _numbers(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)]

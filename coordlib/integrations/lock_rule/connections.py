@@ -1,0 +1,186 @@
+"""
+Watching the statements and the commits of SQLAlchemy's connections. This does not need `sqlalchemy.orm`.
+
+The events of the dialect report the statements. Listening for `begin` or `commit` would slow down every query, so those
+two are patches.
+
+A test may *join* its sessions to a transaction that it began on a connection, and that it will roll back. A joined
+session's transaction then stands for the real one, so that the test is refused whatever would be refused in production.
+The real one is checked only if it does commit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+from weakref import ref
+
+from coordlib.api.locks.acquisition import Acquisition
+from coordlib.api.locks.holds import row_locks
+from coordlib.api.locks.rows import WatchedStatements
+from coordlib.databases.sqlalchemy.catalogue import SQLALCHEMY
+from coordlib.errors import CoordError, UsageError
+from coordlib.patches import Function, PatchSet, PrivateName, When
+from coordlib.sql.lexer import Dialect
+from coordlib.sql.snapshots import first_word
+
+# isort: split
+from sqlalchemy import event
+from sqlalchemy.engine import Connection, Engine, RootTransaction
+
+__all__ = ["PATCHES", "check_commit", "install", "name_database", "remedy_for", "restart_joined"]
+
+PATCHES: Final = PatchSet(SQLALCHEMY, When.LOCKS)
+_on_transaction: Final = partial(PATCHES.wrapper, "sqlalchemy.engine", is_essential=False)
+IS_AUTOCOMMIT: Final = PrivateName(
+    SQLALCHEMY,
+    "sqlalchemy.engine",
+    "Connection._is_autocommit_isolation",
+    "Tells whether a write under a lock needs a commit.",
+    is_essential=False,
+)
+
+_WATCHED: Final = "coordlib_transaction"  # the attribute of a `Connection` that has its latest real `_Transaction`
+
+
+class _Transaction(WatchedStatements):
+    """
+    A real transaction on a connection, or that of a joined session.
+
+    Attributes:
+        joined: The transaction that stands for this one, once a session has joined it.
+    """
+
+    joined: _Transaction | None = None
+    is_replaced = False
+
+    def __init__(self, connection: Connection, root: RootTransaction, *, began_unseen: bool = False) -> None:
+        super().__init__(Dialect.named(connection.dialect.name), began_unseen=began_unseen)
+        self.root = ref(root)
+        self._engine = connection.engine
+
+    def would_commit(self, lock: Acquisition) -> bool:
+        root = self.root()
+        return root is not None and root.is_valid and self.joined is None and not self.is_replaced
+
+    def describe(self) -> str:
+        return f"the SQLAlchemy session or connection for {name_database(self._engine)}"
+
+    def remedy(self, name: str) -> str:
+        return remedy_for(name)
+
+
+def name_database(engine: Engine) -> str:
+    """Name the database of an engine, without the rest of its URL, which may have secrets."""
+    return f"{engine.name} database {engine.url.database!r}" if engine.url.database else f"a {engine.name} database"
+
+
+def remedy_for(name: str) -> str:
+    return f"Commit inside the block: `with cluster.lock({name!r}): ...; session.commit()`"
+
+
+def install() -> None:
+    PATCHES.install()
+    event.listen(Engine, "do_execute", _note_statement)
+    event.listen(Engine, "do_executemany", _note_statement)
+    event.listen(Engine, "do_execute_no_params", lambda cursor, sql, context: _note_statement(cursor, sql, (), context))
+
+
+def _current_transaction(connection: Connection) -> _Transaction | None:
+    root = connection.get_transaction()
+    if root is None:
+        return None
+    transaction: _Transaction | None = vars(connection).get(_WATCHED)
+    if transaction is None:
+        transaction = vars(connection)[_WATCHED] = _Transaction(connection, root, began_unseen=True)
+    return transaction
+
+
+def restart_joined(connection: Connection, *, is_end: bool) -> None:
+    """Record that a joined session has begun or ended its transaction."""
+    real = _current_transaction(connection)
+    root = connection.get_transaction()
+    if real is None or root is None:
+        return
+    if real.joined is not None:
+        if real.joined.has_writes and not is_end:  # they belong to another joined session, which is still open
+            return
+        real.joined.is_replaced = True
+    real.joined = _Transaction(connection, root)
+
+
+def check_commit(connection: Connection, *, is_joined: bool) -> None:
+    """Raise an error if a session must not commit its work on `connection`."""
+    real = _current_transaction(connection)
+    if real is not None:
+        (real.joined or real if is_joined else real).check_commit()
+
+
+def _note_statement(cursor: Any, sql: str, parameters: object, context: Any) -> None:
+    if context is None:
+        return
+    connection = context.root_connection
+    real = _current_transaction(connection)
+    if real is None:
+        return
+    word = first_word(sql)
+    if word in ("commit", "end"):
+        real.check_commit()
+    if real.is_ended_by(sql, word):
+        real.is_replaced = True
+        vars(connection)[_WATCHED] = _Transaction(connection, connection.get_transaction())
+        return
+    locks = row_locks(real.used_locks)
+    if locks and not _commits_later(connection):
+        locks = []
+    ask = partial(_ask, cursor)
+    if real.joined is None:
+        real.note_statement(sql, word, locks, ask)
+        return
+    real.joined.note_statement(sql, word, locks, ask)
+    with suppress(UsageError):  # it is raised again if the real transaction commits
+        real.note_statement(sql, word, locks, ask)
+
+
+def _ask(cursor: Any, query: str) -> Sequence[object]:
+    cursor.execute(query)
+    row: Sequence[object] = cursor.fetchall()[0]
+    return row
+
+
+def _commits_later(connection: Connection) -> bool:
+    """Return False if the connection is in autocommit mode, or takes part in one of coordlib's transactions."""
+    pooled = connection.connection
+    if getattr(pooled, "is_shared", False) or IS_AUTOCOMMIT.read(connection, bool)():
+        return False
+    # The application may have set the mode in the driver, without telling SQLAlchemy.
+    if hasattr(pooled, "get_autocommit"):
+        return not pooled.get_autocommit()
+    if connection.dialect.name == "sqlite" and getattr(pooled, "isolation_level", "") is None:
+        return bool(getattr(pooled, "in_transaction", True))  # a listener may have sent BEGIN
+    return getattr(pooled, "autocommit", False) is not True
+
+
+@_on_transaction("RootTransaction.__init__", reason="Notices that a transaction begins, and so has no snapshot yet.")
+def _wrap_begin(begin: Function) -> Function:
+    def watched(root: RootTransaction, /, connection: Connection, *arguments: Any, **options: Any) -> None:
+        vars(connection)[_WATCHED] = _Transaction(connection, root)
+        begin(root, connection, *arguments, **options)
+
+    return watched
+
+
+@_on_transaction("RootTransaction.commit", reason="Refuses the commit if a lock was released or lost.")
+def _wrap_commit(commit: Function) -> Function:
+    def checked(root: RootTransaction, /, *arguments: Any, **options: Any) -> None:
+        if root.is_active:
+            try:
+                check_commit(root.connection, is_joined=False)
+            except CoordError:
+                root.rollback()
+                raise
+        commit(root, *arguments, **options)
+
+    return checked

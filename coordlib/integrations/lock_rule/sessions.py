@@ -1,0 +1,173 @@
+"""
+Watching SQLAlchemy's sessions for changes that they have not flushed. `connections` watches what they send.
+
+There is no event for a deletion before its flush, and none for a changed attribute except one listener for each
+attribute of each class. So those two are patches.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from typing import Any, Final
+from weakref import WeakSet, ref
+
+from coordlib.api.locks.acquisition import Acquisition
+from coordlib.api.locks.holds import hold_references, row_locks
+from coordlib.api.locks.rows import WatchedTransaction
+from coordlib.databases.sqlalchemy.catalogue import SQLALCHEMY
+from coordlib.integrations.lock_rule import connections
+from coordlib.patches import Function, PatchSet, PrivateName, When
+
+# isort: split
+from sqlalchemy import event
+from sqlalchemy.engine import Connection, NestedTransaction
+from sqlalchemy.orm import InstanceState, Session, SessionTransaction
+
+__all__ = ["PATCHES", "install"]
+
+PATCHES: Final = PatchSet(SQLALCHEMY, When.LOCKS)
+_on_session: Final = partial(PATCHES.wrapper, "sqlalchemy.orm", is_essential=False)
+CONNECTIONS: Final = PrivateName(
+    SQLALCHEMY,
+    "sqlalchemy.orm",
+    "SessionTransaction._connections",
+    "Tells whether a session has joined the transaction of a test.",
+    is_essential=False,
+)
+
+_WATCHED: Final = "coordlib_changes"  # the attribute of a `Session` that has its `_Changes`, until its transaction ends
+
+
+class _Changes(WatchedTransaction):
+    """The objects that a session's current transaction has added, changed or deleted under each lock."""
+
+    def __init__(self, session: Session) -> None:
+        super().__init__()
+        self._session = ref(session)
+        self._states: dict[Acquisition, WeakSet[InstanceState[Any]]] = {}
+        self._class_name = ""
+
+    def add(self, state: InstanceState[Any], locks: list[Acquisition]) -> None:
+        self.note_write(locks)
+        self._class_name = state.class_.__name__
+        for lock in locks:
+            if lock not in self._states:
+                self._states[lock] = WeakSet()
+            self._states[lock].add(state)
+
+    def note_release(self, lock: Acquisition) -> str:
+        problem = super().note_release(lock)
+        self._written.pop(lock, None)  # the connection knows of any change that has been flushed
+        self._states.pop(lock, None)
+        return problem
+
+    def would_commit(self, lock: Acquisition) -> bool:
+        session = self._session()
+        if session is None or vars(session).get(_WATCHED) is not self:
+            return False
+        deleted = session.deleted
+        for state in self._states[lock]:
+            instance = state.obj()
+            if state.session is not session or instance is None:
+                continue
+            if state.pending or instance in deleted or session.is_modified(instance):
+                self._class_name = state.class_.__name__
+                return True
+        return False
+
+    def describe(self) -> str:
+        return f"the SQLAlchemy session with an unflushed {self._class_name}"
+
+    def remedy(self, name: str) -> str:
+        return connections.remedy_for(name)
+
+
+def install() -> None:
+    PATCHES.install()
+    event.listen(Session, "after_attach", _note_attachment, raw=True)
+    event.listen(Session, "after_begin", _note_begin)
+    event.listen(Session, "before_commit", _check_commit)
+    event.listen(Session, "after_commit", _note_commit, insert=True)  # the application's listener may release the lock
+    event.listen(Session, "after_transaction_end", _note_end, insert=True)
+
+
+def _note_change(session: Session | None, state: InstanceState[Any]) -> None:
+    locks = row_locks()
+    if not locks or session is None or _takes_part(session, state):
+        return
+    if _WATCHED not in vars(session):
+        vars(session)[_WATCHED] = _Changes(session)
+    vars(session)[_WATCHED].add(state, locks)
+
+
+def _takes_part(session: Session, state: InstanceState[Any]) -> bool:
+    """Return True if the object's row is in a database that takes part in the caller's coordlib transaction."""
+    try:
+        dialect = session.get_bind(state.mapper).dialect
+    except Exception:
+        return False  # the session has no engine, or needs more than a mapper to choose one
+    registered = vars(dialect).get("_coordlib")  # see `databases.sqlalchemy.registered`
+    if registered is None:
+        return False
+    transaction = registered.find_transaction()
+    return transaction is not None and registered.resource_in(transaction) is not None
+
+
+def _note_attachment(session: Session, state: InstanceState[Any]) -> None:
+    if state.key is None or state.modified:
+        _note_change(session, state)
+
+
+@_on_session("InstanceState._modified_event", reason="Notices that an object is changed under a lock.")
+def _wrap_change(change: Function) -> Function:
+    def watched(state: InstanceState[Any], /, *arguments: Any, **options: Any) -> None:
+        change(state, *arguments, **options)
+        if state.session_id and hold_references.get() and state.modified:
+            _note_change(state.session, state)
+
+    return watched
+
+
+@_on_session("Session._delete_impl", reason="Notices that an object is deleted under a lock.")
+def _wrap_delete(delete: Function) -> Function:
+    def watched(session: Session, state: InstanceState[Any], /, *arguments: Any, **options: Any) -> None:
+        delete(session, state, *arguments, **options)
+        _note_change(session, state)
+
+    return watched
+
+
+def _connections_of(transaction: SessionTransaction | None) -> Iterator[tuple[Connection, bool]]:
+    """Yield each connection of a session's outermost transaction, and whether the session has only joined it."""
+    if transaction is not None:
+        for key, (connection, begun, should_commit, _) in list(CONNECTIONS.read(transaction, {}).items()):
+            if key is connection:  # each is also listed under its engine
+                yield connection, not should_commit or isinstance(begun, NestedTransaction)
+
+
+def _note_begin(session: Session, transaction: SessionTransaction, begun: Connection) -> None:
+    if transaction.parent is None and (begun, True) in _connections_of(transaction):
+        connections.restart_joined(begun, is_end=False)
+
+
+def _check_commit(session: Session) -> None:
+    """Check all of the session's databases before it commits the first one."""
+    if changes := vars(session).get(_WATCHED):
+        changes.check_commit()
+    for connection, is_joined in _connections_of(session.get_transaction()):
+        connections.check_commit(connection, is_joined=is_joined)
+
+
+def _note_commit(session: Session) -> None:
+    transaction = session.get_transaction()
+    if transaction is not None and not session.in_nested_transaction():
+        _note_end(session, transaction)
+
+
+def _note_end(session: Session, transaction: SessionTransaction) -> None:
+    if transaction.parent is None:
+        vars(session).pop(_WATCHED, None)
+        for connection, is_joined in _connections_of(transaction):
+            if is_joined:
+                connections.restart_joined(connection, is_end=True)

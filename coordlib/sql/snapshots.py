@@ -1,0 +1,70 @@
+"""
+Which statements take a transaction's snapshot, and which read from it, at an isolation level that has one.
+
+These checks run outside locks too, on texts that may never be repeated, so they use patterns instead of the lexer.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from coordlib.sql.lexer import Dialect
+from coordlib.sql.vocabulary import QUERY_STARTS, ROW_CHANGES
+
+__all__ = ["ISOLATION_QUERIES", "SNAPSHOT_LEVELS", "first_word", "reads_snapshot", "takes_snapshot"]
+
+ISOLATION_QUERIES: Final = {
+    Dialect.POSTGRESQL: "SHOW transaction_isolation",
+    Dialect.MARIADB: "SELECT /*M! @@tx_isolation */ /*!50720 @@transaction_isolation */",  # each skips the other's
+}
+
+SNAPSHOT_LEVELS: Final = ("repeatable read", "serializable", "REPEATABLE-READ")
+"""
+The answers to those queries that mean a snapshot.
+
+MySQL's SERIALIZABLE locks what it reads instead, and SQLite itself refuses a write from an old snapshot.
+"""
+
+_FIRST_WORD: Final = re.compile(r"(?:[\s(]+|/\*.*?\*/|(?:--|#)[^\n]*)*+(\w*)", re.DOTALL)
+_BEFORE_SNAPSHOT: Final = frozenset(
+    {"begin", "start", "set", "reset", "show", "lock", "savepoint", "release", "rollback", "listen", "notify"}
+)
+_FROM_TABLE: Final = re.compile(r"\bfrom\s+(?!\(\s*values\b|dual\b)")
+_LOCKING: Final = re.compile(r"\b(?:for\s+update|for\s+share|in\s+share\s+mode)\b")
+
+
+def first_word(text: str) -> str:
+    """Return the first word of a statement in lower case, skipping comments and parentheses."""
+    match = _FIRST_WORD.match(text)
+    return match[1].lower() if match else ""
+
+
+def takes_snapshot(text: str, word: str, dialect: Dialect) -> bool:
+    """Return True if the statement takes a snapshot, unless there is one already. `word` is its `first_word`."""
+    if dialect is Dialect.POSTGRESQL:
+        return word not in _BEFORE_SNAPSHOT
+    if dialect is Dialect.MARIADB and word == "start":
+        return "snapshot" in text.lower()  # START TRANSACTION WITH CONSISTENT SNAPSHOT
+    return reads_snapshot(text, word, dialect)
+
+
+def reads_snapshot(text: str, word: str, dialect: Dialect) -> bool:
+    """Return True if the statement can miss a row that was committed after the snapshot was taken."""
+    if dialect is Dialect.OTHER:
+        return False
+    if word in ("call", "table"):
+        return True
+    if word in QUERY_STARTS:
+        text = text.lower()
+        # MySQL's locking reads see the latest rows. PostgreSQL's fail on a changed row, but miss a new one.
+        is_current = dialect is Dialect.MARIADB and ("update" in text or "share" in text) and _LOCKING.search(text)
+        return not is_current and _reads_table(text)
+    if dialect is Dialect.POSTGRESQL and word in ROW_CHANGES:
+        _, _, subquery = text.lower().partition("select ")
+        return _reads_table(subquery)
+    return False
+
+
+def _reads_table(text: str) -> bool:
+    return _FROM_TABLE.search(text, max(0, text.find("from"))) is not None
