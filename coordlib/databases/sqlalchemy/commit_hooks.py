@@ -54,8 +54,9 @@ def watch_commits() -> None:
 
 
 def application_listeners(session: Session) -> list[Callable[..., object]]:
-    """Return the session's `after_commit` listeners, without that of this module."""
-    return [listener for listener in session.dispatch.after_commit if listener is not _note_commit]
+    """Return the session's `after_commit` listeners, without coordlib's own."""
+    listeners = session.dispatch.after_commit
+    return [each for each in listeners if not str(getattr(each, "__module__", "")).startswith("coordlib.")]
 
 
 def note_use(session: Session) -> None:
