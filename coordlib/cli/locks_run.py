@@ -1,7 +1,8 @@
 """
 `coordlib locks run`: run a command while holding a lock, like flock(1).
 
-The command runs as a child process. This process forwards signals to it, and terminates it if the lock is lost.
+This process forwards signals to the command, and terminates it if the lock is lost. If this process is killed, a
+`Guardian` kills the command and its descendants before the lock passes on.
 
 The application on this host may not have started yet, as when an entrypoint script migrates a database. In that case,
 `StandbyMember` runs the host's member, so that the cluster can have a quorum. The member stops with this process, so
@@ -14,7 +15,6 @@ import argparse
 import errno
 import os
 import signal
-import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
@@ -33,7 +33,7 @@ from coordlib.config.model import milliseconds
 from coordlib.errors import CoordError, LockLost, LockTimeout, UsageError
 from coordlib.machine.locks import DELAY_MS_MAX
 from coordlib.node.flag import Flag
-from coordlib.system import fork
+from coordlib.system.guardian import Guardian
 from coordlib.system.threads import DaemonThread
 
 __all__ = ["add_arguments", "run"]
@@ -90,9 +90,11 @@ def run(arguments: argparse.Namespace) -> int:
             arguments.wait = 0
         signals = system.stop_and_user_signals()
         kill_after_seconds = milliseconds(arguments.kill_after, "--kill-after", low=0) / 1000
-        command = _Command(arguments.argv, kill_after_seconds)
-        command.handle_signals(signals)
-        with closing(StandbyMember(arguments)) as member:
+        with ExitStack() as stack:
+            guardian = stack.enter_context(closing(Guardian()))
+            command = _Command(guardian, arguments.argv, kill_after_seconds)
+            command.handle_signals(signals)
+            member = stack.enter_context(closing(StandbyMember(arguments)))
             with member.connect() as cluster:
                 status = _run_and_report(cluster, command, arguments)
             command.stop_forwarding()
@@ -170,7 +172,7 @@ def _fail(message: object, status: int) -> int:
 
 class _Command:
     """
-    A command run as a child process, together with any processes that it starts.
+    A command, together with any processes that it starts.
 
     They stay in our process group, so that the terminal, job control and a supervisor that kills the group treat all of
     them in the same way as this process.
@@ -179,9 +181,10 @@ class _Command:
         has_received_stop_signal: True if this process got SIGINT, SIGQUIT or SIGTERM after the command had started.
     """
 
-    _process: subprocess.Popen[bytes]
+    _pid: int
 
-    def __init__(self, argv: list[str], kill_after_seconds: float) -> None:
+    def __init__(self, guardian: Guardian, argv: list[str], kill_after_seconds: float) -> None:
+        self._guardian = guardian
         self._argv = argv
         self._kill_after_seconds = kill_after_seconds
         self.has_received_stop_signal = False
@@ -215,19 +218,9 @@ class _Command:
             self._pending_signals.append(number)
 
     def start(self, grant: Grant) -> None:
+        self._guardian.wait_until_ready()
         self._is_forwarding = True
-        # If our parent ignores SIGCHLD, so do we, and the system would then discard the command's exit status.
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        with fork.starting:
-            self._process = subprocess.Popen(
-                self._argv,
-                env=os.environ | {"COORDLIB_LOCK_TOKEN": str(grant.token)},
-                # Our own descriptors are not inheritable, so this passes on only those that we were given.
-                close_fds=False,
-                # On Linux, the child is killed if this process dies and so loses the lock. A `preexec_fn` can deadlock
-                # in a process with threads, but only by taking a mutex, which this one never does.
-                preexec_fn=system.dying_with_this_process(),  # noqa: PLW1509
-            )
+        self._pid = self._guardian.start(self._argv, os.environ | {"COORDLIB_LOCK_TOKEN": str(grant.token)})
 
     def wait(self, grant: Grant) -> int:
         """
@@ -236,28 +229,39 @@ class _Command:
         If the lock is lost first, terminate the command and raise `LockLost`.
         """
         while self._is_running():
-            while self._pending_signals:
-                number = self._pending_signals.pop(0)
-                if _is_stop_signal(number):
-                    self._signal_all(number)
-                else:
-                    self._process.send_signal(number)
+            self._forward_signals()
             try:
                 grant.ensure_held()
             except LockLost as error:
                 self._terminate()
+                self._guardian.spare_descendants()
                 raise LockLost(f"the command was stopped: {error}") from error
-            time.sleep(POLL_SECONDS)
-        status = self._process.wait()
+            self._guardian.poll(POLL_SECONDS)
+        self._guardian.spare_descendants()
+        status = self._guardian.returncode
+        assert status is not None
         return status if status >= 0 else EXIT_SIGNAL_BASE - status  # a status of -N means that signal N killed it
+
+    def _forward_signals(self) -> None:
+        if self._guardian.was_killed:
+            self._signal_all(signal.SIGKILL)
+        while self._pending_signals:
+            number = self._pending_signals.pop(0)
+            if _is_stop_signal(number):
+                self._signal_all(number)
+            elif self._guardian.poll() is None:
+                with suppress(ProcessLookupError, PermissionError):
+                    os.kill(self._pid, number)
 
     def _is_running(self) -> bool:
         self._update_pids()
-        is_child_running = self._process.returncode is None
+        is_child_running = self._guardian.returncode is None
         return is_child_running or (self._waits_for_descendants and bool(self._pids))
 
     def _update_pids(self) -> None:
-        child = self._process.pid if self._process.poll() is None else None
+        child = self._pid if self._guardian.poll() is None else None
+        if self._guardian.was_killed:
+            self._waits_for_descendants = True
         # A descendant that has outlived its parent and left our session is a daemon, and is normally left alone. After
         # a signal it still counts as part of the command, because the signal may be what has killed its parent.
         self._pids = system.process_tree(child, self._pids, include_daemons=self._waits_for_descendants)

@@ -8,6 +8,7 @@ their own names:
 
 * `cgroups` reads a member's memory limit, and the processes of its service.
 * `fork` resets coordlib's state in a forked child.
+* `guardian` runs a command whose descendants cannot outlive this process.
 * `ownership` checks that other users of the host cannot interfere with a path.
 * `shutdown` lets cluster objects finish their work before the process exits.
 * `threads` has the classes of coordlib's background threads.
@@ -34,8 +35,8 @@ from coordlib.system.processes import (
     ProcessWatcher,
     boot_id,
     check_member_is_supported,
-    dying_with_this_process,
     identify_process,
+    identify_session_process,
     is_gone,
     is_member_supported,
     process_tree,
@@ -69,11 +70,11 @@ __all__ = [
     "check_member_is_supported",
     "describe_user",
     "duplicate_socket",
-    "dying_with_this_process",
     "file_system_of",
     "host_name",
     "identify_network",
     "identify_process",
+    "identify_session_process",
     "identify_socket",
     "is_gone",
     "is_member_supported",

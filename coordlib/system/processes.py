@@ -6,8 +6,7 @@ This module has three main parts:
 * `is_member_supported` says whether this system can run a member.
 * `identify_process` and `ProcessWatcher` let a member notice at once that an application on its host has exited. They
   use an *identity* instead of a bare process id, which can be reused, and means nothing on another host.
-* `stop_and_user_signals`, `dying_with_this_process` and `process_tree` let `coordlib locks run` stop the command that
-  it runs under a lock.
+* `stop_and_user_signals` and `process_tree` let `coordlib locks run` stop the command that it runs under a lock.
 """
 
 from __future__ import annotations
@@ -17,9 +16,7 @@ import os
 import select
 import signal
 import sys
-from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import Final
 
 from coordlib.errors import ConfigError
@@ -30,8 +27,9 @@ except ImportError:  # Windows
     fcntl = None  # type: ignore[assignment]
 
 
-_PR_SET_PDEATHSIG: Final = 1  # from <linux/prctl.h>
 _START_TIME_FIELD: Final = 19  # the index of the start time among the fields that `_stat_after_command` returns
+
+_session_pid: int | None = None  # see `set_session_process`
 
 
 def is_member_supported() -> bool:
@@ -65,6 +63,17 @@ def identify_process(pid: int) -> str:
             start_time = int(_stat_after_command(pid).split()[_START_TIME_FIELD])
             return f"{pid} {boot_id()} {os.readlink('/proc/self/ns/pid')} {start_time}"
     return ""
+
+
+def identify_session_process() -> str:
+    """Return the identity of the process whose exit ends the sessions of this one. That is normally this process."""
+    return identify_process(_session_pid or os.getpid())
+
+
+def set_session_process(pid: int | None) -> None:
+    """Make `identify_session_process` name a process that outlives this one, or this one again if `pid` is None."""
+    global _session_pid
+    _session_pid = pid
 
 
 def boot_id() -> str:
@@ -167,27 +176,6 @@ def stop_and_user_signals() -> list[int]:
     if sys.platform == "win32":
         raise ConfigError("running a command under a lock needs the signals of Linux or macOS")
     return [signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2]
-
-
-def dying_with_this_process() -> Callable[[], None] | None:
-    """
-    Return a `preexec_fn` that makes the kernel kill the child when the calling thread exits.
-
-    Return None if the system cannot do that.
-
-    Source: PR_SET_PDEATHSIG in prctl(2). It does not apply to the child's own children, or to a set-user-ID program.
-    """
-    if sys.platform != "linux":
-        return None
-    # Look the function up now, because the child of a threaded process must not take the dynamic loader's lock.
-    prctl = ctypes.CDLL(None).prctl
-    return partial(_die_with_parent, prctl, os.getpid())
-
-
-def _die_with_parent(prctl: Callable[..., int], parent_pid: int) -> None:
-    prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
-    if os.getppid() != parent_pid:  # the parent died before `prctl` took effect, so no signal will come
-        os._exit(1)
 
 
 def seed_c_random() -> None:

@@ -11,11 +11,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+import psutil
 import pytest
 
 from coordlib import Cluster
 from tests.support.platforms import needs_linux
-from tests.support.programs import has_ended, until
+from tests.support.programs import has_ended, pause, until
 
 RUN = [sys.executable, "-m", "coordlib.cli", "locks", "run"]
 pytestmark = pytest.mark.usefixtures("cluster")
@@ -108,6 +109,7 @@ def test_a_long_wait_names_the_holder_once_unless_it_may_be_skipped(cluster: Clu
 @pytest.mark.slow
 def test_failures_of_the_wrapper_have_their_own_exit_statuses(cluster: Cluster) -> None:
     assert run_to_completion("a", "--", "no-such-program")[0] == 127
+    assert run_to_completion("a", "--", os.devnull)[0] == 126
     assert run_to_completion("a")[0] == run_to_completion("a" * 300, "--", "true")[0] == 125
     assert not cluster.lock("a").locked()
 
@@ -162,13 +164,81 @@ def test_a_lost_lock_stops_the_command_and_its_children_even_if_they_ignore_sigt
     assert wrapper.returncode == 123 and "the command was stopped" in errors
 
 
+FAMILY = """
+sleep 1000 & child=$!
+setsid sleep 1000 & leader=$!
+daemon=$(setsid sh -c 'sleep 1000 > /dev/null & echo $!')
+echo $$ $child $leader $daemon
+wait
+"""
+
+
 @pytest.mark.slow
-@needs_linux("killing a child when its parent dies")
-def test_the_command_does_not_outlive_a_killed_wrapper() -> None:
-    with running("a", "--", "sh", "-c", "echo $$; exec sleep 1000") as wrapper:
-        child = int(read_line(wrapper))
-        wrapper.kill()
-        until(lambda: has_ended(child))
+@needs_linux("killing the descendants of a command")
+@pytest.mark.parametrize("send", [os.kill, os.killpg])
+def test_no_descendant_of_a_killed_wrapper_runs_beside_the_next_holder(cluster: Cluster, send: Any) -> None:
+    with running("--kill-after", "0", "a", "--", "sh", "-c", FAMILY) as wrapper:
+        family = [int(pid) for pid in read_line(wrapper).split()]
+        send(wrapper.pid, signal.SIGKILL)
+        with cluster.lock("a"):
+            assert [has_ended(pid) for pid in family] == [True] * 4
+
+
+@pytest.mark.slow
+@needs_linux("killing the descendants of a command")
+def test_the_lock_of_a_killed_wrapper_waits_for_a_slow_guardian(cluster: Cluster) -> None:
+    """A second wrapper is killed later, and its lock shows when the member has noticed both deaths."""
+    options = ("--kill-after", "0", "--session-ttl", "600")
+    command = ("--", "sh", "-c", "echo $PPID; exec sleep 1000")
+    with running(*options, "a", *command) as wrapper, running(*options, "b", *command) as later:
+        guardian = int(read_line(wrapper))
+        assert read_line(later)
+        pause(guardian)
+        try:
+            for process in (wrapper, later):
+                process.kill()
+                process.wait()
+            with cluster.lock("b"):
+                assert cluster.lock("a").locked()
+        finally:
+            os.kill(guardian, signal.SIGCONT)
+        assert cluster.lock("a").acquire()
+
+
+@pytest.mark.slow
+@needs_linux("tracking the descendants of a command")
+def test_the_wrapper_stops_the_command_if_its_guardian_is_killed() -> None:
+    script = 'trap "echo noted" USR1; sleep 1000 & echo $PPID; wait; wait'
+    with running("a", "--", "sh", "-c", script) as wrapper:
+        guardian = int(read_line(wrapper))
+        wrapper.send_signal(signal.SIGUSR1)  # once this has been forwarded, the wrapper has seen the job
+        assert read_line(wrapper) == "noted"
+        os.kill(guardian, signal.SIGKILL)
+        wrapper.communicate()  # this returns only when no process has the pipes open any more
+    assert wrapper.returncode in (123, 128 + signal.SIGKILL)
+
+
+@pytest.mark.slow
+def test_a_command_that_finishes_may_leave_a_daemon_behind() -> None:
+    status, output, _ = run_to_completion("a", "--", "sh", "-c", "sleep 1000 > /dev/null 2>&1 & echo $!")
+    assert status == 0 and not has_ended(int(output))
+    psutil.Process(int(output)).kill()
+
+
+@pytest.mark.slow
+@needs_linux("reading /proc")
+@pytest.mark.parametrize(
+    "command",
+    [
+        ["sed", "-En", "s/^Sig(Blk|Ign):.*(.{7})$/\\2/p", "/proc/self/status"],  # the C library owns later signals
+        ["ls", "/proc/self/fd"],
+    ],
+    ids=["signals", "descriptors"],
+)
+def test_the_command_inherits_the_same_signals_and_descriptors_as_without_the_wrapper(command: list[str]) -> None:
+    parent = ["bash", "-c", 'trap "" HUP; exec "$@" 7< /dev/null', "bash"]
+    direct = subprocess.check_output([*parent, *command])
+    assert subprocess.check_output([*parent, *RUN, "a", "--", *command]) == direct
 
 
 @pytest.mark.slow
