@@ -95,6 +95,8 @@ class SQLiteConnection(sqlite3.Connection):
     @contextlib.contextmanager
     def own_statements(self) -> Iterator[None]:
         """Let the resource run its own SQL, by temporarily allowing all statements and resetting the row factories."""
+        # With `autocommit = True`, `commit()` and `rollback()` would silently do nothing.
+        self.autocommit = sqlite3.LEGACY_TRANSACTION_CONTROL
         factories = self.row_factory, self.text_factory
         self.is_unrestricted = True
         self.row_factory = None

@@ -142,7 +142,7 @@ class DatabaseView:
                 f"the projection {self._name!r} needs a connection of psycopg 3, PyMySQL, mysqlclient or sqlite3; "
                 f"got {connection!r:.80}"
             )
-        if connection.isolation_level is None or getattr(connection, "autocommit", False) is True:
+        if connection.isolation_level is None or connection.autocommit is True:
             raise UsageError(
                 f"the projection {self._name!r} needs transactions, and its connection commits each statement: turn "
                 "autocommit off"

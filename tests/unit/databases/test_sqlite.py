@@ -315,3 +315,20 @@ def test_the_error_names_a_file_that_cannot_be_opened(tmp_path: Path) -> None:
     path = tmp_path / "no such folder" / "ledger.db"
     with pytest.raises(sqlite3.OperationalError, match=f"^'ledger' at {path}: unable to open database file$"):
         _begin(SQLite("ledger", path))
+
+
+@pytest.mark.parametrize("is_configured", [True, False])
+def test_a_branch_commits_and_rolls_back_although_autocommit_was_set(path: Path, is_configured: bool) -> None:
+    """With that attribute, the driver's `commit()` and `rollback()` silently do nothing."""
+
+    def set_autocommit(connection: sqlite3.Connection) -> None:
+        connection.autocommit = True
+
+    with contextlib.closing(SQLite("ledger", path, configure=set_autocommit if is_configured else None)) as ledger:
+        for name, end in ("rolled back", SQLiteBranch.rollback), ("committed", SQLiteBranch.commit_one_phase):
+            branch = _begin_and_insert(ledger, name)
+            if not is_configured:
+                with pytest.raises(sqlite3.DatabaseError, match="not authorized"):
+                    set_autocommit(branch.connection)
+            end(branch)
+        assert _rows(path) == ["committed"]
