@@ -177,7 +177,8 @@ class Host:
     def run(self, *words: str) -> str:
         init = self._init()
         assert init is not None, f"{self.name} is not running"
-        return run("nsenter", f"--target={init.pid}", "--all", "--root", "--wd", "env", "-i", "PATH=/usr/bin", *words)
+        path = f"PATH=/usr/bin:{PYTHON}/bin"
+        return run("nsenter", f"--target={init.pid}", "--all", "--root", "--wd", "env", "-i", path, *words)
 
     def write(self, path: str, text: str) -> None:
         file = self.root / path.removeprefix("/")
