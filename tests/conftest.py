@@ -18,6 +18,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 import coordlib
+from coordlib.node.client.copies import Copies
 from coordlib.testing.databases import MariaDBServer, MySQLServer, PostgreSQLServer
 from coordlib.testing.etcd import EtcdCluster
 from tests.support import suites
@@ -163,6 +164,25 @@ def start_three_members(tmp_path: Path) -> Iterator[Callable[..., ThreeMembers]]
 @pytest.fixture
 def three_members(start_three_members: Callable[..., ThreeMembers]) -> ThreeMembers:
     return start_three_members()
+
+
+@pytest.fixture
+def lagging_copies(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep each copy at its revision until a read or a write waits for a later one."""
+    publish = Copies._publish
+
+    def publish_on_demand(self: Copies) -> None:
+        if self._waiting_reads:
+            publish(self)
+
+    def publish_and_read(self: Copies, request: Any, now: int) -> None:
+        if request.sequence and self._cohorts:
+            publish(self)
+        read(self, request, now)
+
+    read = Copies.read
+    monkeypatch.setattr(Copies, "_publish", publish_on_demand)
+    monkeypatch.setattr(Copies, "read", publish_and_read)
 
 
 @pytest.fixture

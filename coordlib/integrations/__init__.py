@@ -17,6 +17,7 @@ then. The triggers are:
 * `CREATION` and `START`, when a cluster object is created and started;
 * `DECORATION`, when one of coordlib's decorators is applied to a function;
 * `LOCK`, when a lock is about to be acquired;
+* `SEQUENTIAL_MAP`, when such a map is opened;
 * `TRANSACTION`, when a middleware is set up or a transaction is about to be begun or joined;
 * `VIEW_BATCH`, when a projection, which keeps a database's tables up to date from events, is about to run its handlers;
 * `MAY_BE_CALLEE`, at any sign that this process may serve calls as part of another process's transaction;
@@ -48,6 +49,7 @@ from coordlib.system.triggers import (
     DECORATION,
     LOCK,
     MAY_BE_CALLEE,
+    SEQUENTIAL_MAP,
     SERVING_CALL,
     START,
     TRANSACTION,
@@ -70,7 +72,7 @@ if TYPE_CHECKING:
     )
     from coordlib.integrations.celery import deferral, replacement, shutdown  # noqa: F401
     from coordlib.integrations.django import mail, views  # noqa: F401
-    from coordlib.integrations.starlette import background, errors, threads  # noqa: F401
+    from coordlib.integrations.starlette import background, dependencies, errors, threads  # noqa: F401
 
 __all__ = ["ADAPTERS", "MODULES", "register"]
 
@@ -83,6 +85,9 @@ TABLE: Final = (
     *((trigger, "sqlalchemy.orm", "lock_rule:watch_sessions") for trigger in (CREATION, START, LOCK)),
     (LOCK, "django.db", "lock_rule:warn_of_django"),
     (LOCK, "sqlalchemy", "lock_rule:warn_of_sqlalchemy"),
+    (LOCK, "django.db", "starlette.dependencies:cover_views"),
+    (LOCK, "sqlalchemy", "starlette.dependencies:cover_views"),
+    (SEQUENTIAL_MAP, "coordlib", "starlette.dependencies:cover_views"),
     (DECORATION, "fastapi", "routes:FASTAPI_ROUTES.install"),
     (DECORATION, "flask", "routes:watch_flask"),
     (DECORATION, "starlette.routing", "routes:watch_starlette"),

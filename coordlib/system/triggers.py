@@ -23,6 +23,7 @@ __all__ = [
     "DECORATION",
     "LOCK",
     "MAY_BE_CALLEE",
+    "SEQUENTIAL_MAP",
     "SERVING_CALL",
     "START",
     "TRANSACTION",
@@ -85,6 +86,9 @@ DECORATION: Final = Trigger()
 
 LOCK: Final = Trigger()
 """A lock is about to be acquired."""
+
+SEQUENTIAL_MAP: Final = Trigger()
+"""A sequential map is being opened."""
 
 TRANSACTION: Final = Trigger()
 """A middleware is being set up, or a transaction is about to be begun or joined."""

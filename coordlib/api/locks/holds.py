@@ -9,7 +9,7 @@ Both are recorded in context variables, so a task inherits the holds and the kee
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Callable, Container
 from contextvars import ContextVar
 from typing import Final, Protocol
 from weakref import ref
@@ -20,10 +20,20 @@ from coordlib.api.locks.grants import GrantState
 from coordlib.api.locks.rows import explain_early_release
 from coordlib.api.owners import Owner, describe_owner
 from coordlib.errors import ForkedError, LockLost, UsageError
+from coordlib.machine.locks import SHARED
 from coordlib.operations.request import OpGen, SessionState
 from coordlib.system.threads import may_wait
 
-__all__ = ["Hold", "LockKeeper", "context_holds", "current_keeper", "enter_keeper", "hold_references", "row_locks"]
+__all__ = [
+    "Hold",
+    "LockKeeper",
+    "context_holds",
+    "current_keeper",
+    "enter_keeper",
+    "hold_listeners",
+    "hold_references",
+    "row_locks",
+]
 
 
 # --- holds ------------------------------------------------------------------------------------------------
@@ -85,6 +95,8 @@ class Hold:
         hold_references.set((*others, ref(self)))
         if not acquisition.retain(self):
             acquisition.ensure_held()  # raises, because another thread has just released it
+        for listener in hold_listeners:
+            listener(self)
 
     def release_gen(self, *, wait: bool = True) -> OpGen[bool]:
         """
@@ -134,6 +146,9 @@ class Hold:
 # removed from here: it may end in another context, and the application may never release a lock that it has lost.
 hold_references: ContextVar[tuple[ref[Hold], ...]] = ContextVar("coordlib_holds", default=())
 
+hold_listeners: Final[list[Callable[[Hold], None]]] = []
+"""Functions that are called with each hold as it begins, in its context. `coordlib.integrations` provides them."""
+
 
 def context_holds() -> list[Hold]:
     """
@@ -146,7 +161,7 @@ def context_holds() -> list[Hold]:
     return [hold for hold in holds if hold is not None and (hold.is_block or hold.is_open)]
 
 
-def row_locks(in_use: Container[Acquisition] = ()) -> list[Acquisition]:
+def row_locks(in_use: Container[Acquisition] = (), *, with_read_locks: bool = False) -> list[Acquisition]:
     """
     Return the caller's locks that protect the rows that it reads and changes, oldest first.
 
@@ -160,7 +175,8 @@ def row_locks(in_use: Container[Acquisition] = ()) -> list[Acquisition]:
             continue
         lock = hold.acquisition
         spec = lock.spec
-        if not spec.protects_rows or spec.permits != 1 or spec.is_internal:
+        excludes_writers = spec.permits == 1 or (with_read_locks and spec.permits == SHARED)
+        if not spec.protects_rows or not excludes_writers or spec.is_internal:
             continue
         if lock.session.state is not SessionState.INHERITED and (hold.is_block or lock in in_use or not lock.lost):
             locks.append(lock)

@@ -11,6 +11,7 @@ of coordlib's transactions are not watched, because that transaction keeps its l
 
 Keeping the lock until the commit instead would stall a server whose threads all wait for that lock, because the holder
 needs one of them in order to commit. That would show only under load, whereas a refusal shows at the first request.
+The exception is a lock that outlasts a web response. See `coordlib.integrations.starlette.dependencies`.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from coordlib.sql.snapshots import ISOLATION_QUERIES, SNAPSHOT_LEVELS, reads_sna
 from coordlib.sql.statements import Impact, describe, read_savepoint
 from coordlib.sql.vocabulary import ROW_CHANGES
 
-__all__ = ["WatchedStatements", "WatchedTransaction", "explain_early_release"]
+__all__ = ["WatchedStatements", "WatchedTransaction", "explain_early_release", "open_writers"]
 
 QUOTED_LENGTH_MAX: Final = 160
 
@@ -49,6 +50,11 @@ def explain_early_release(acquisition: Acquisition) -> str:
         return ""
     problems = [writer.note_release(acquisition) for writer in list(writers)]
     return next(filter(None, problems), "")
+
+
+def open_writers(acquisition: Acquisition) -> list[WatchedTransaction]:
+    """Return the transactions that have written under a lock and have not ended. Any thread may call this."""
+    return [writer for writer in list(_writers.get(acquisition, ())) if writer.may_commit(acquisition)]
 
 
 class WatchedTransaction(ABC):
@@ -80,6 +86,10 @@ class WatchedTransaction(ABC):
     def has_writes(self) -> bool:
         return bool(self._written)
 
+    def may_commit(self, lock: Acquisition) -> bool:
+        """Like `would_commit`, but safe while another thread uses the transaction. It may err towards True."""
+        return lock in self._written and self.would_commit(lock)
+
     def note_write(self, locks: Sequence[Acquisition]) -> None:
         for lock in locks:
             if lock not in self._written:
@@ -108,6 +118,9 @@ class WatchedTransaction(ABC):
             if lock.state == GrantState.RELEASED:  # by one of coordlib's transactions, or after an interrupt
                 raise UsageError(self._describe_early_release(lock))
             lock.ensure_held()
+
+    async def check_flush(self, lock: Acquisition) -> None:  # noqa: B027
+        """Raise `UsageError` if there are unflushed changes under `lock`, and flushing them would be refused."""
 
     def _describe_early_release(self, lock: Acquisition) -> str:
         return (
@@ -185,7 +198,7 @@ class WatchedStatements(WatchedTransaction):
             if not self._read_under.get(lock):
                 self._read_under[lock] = is_newer and reads_snapshot(text, word, self._dialect)
         if word in ROW_CHANGES or self._is_write(text):
-            self._refuse_stale_write(locks, ask)
+            self.refuse_stale_write(locks, ask)
             self.note_write(locks)
 
     def _is_write(self, text: str) -> bool:
@@ -202,8 +215,9 @@ class WatchedStatements(WatchedTransaction):
                 earlier = self._savepoints.get(name, ())
                 self._written = {lock: writer for lock, writer in self._written.items() if lock in earlier}
 
-    def _refuse_stale_write(self, locks: Sequence[Acquisition], ask: Callable[[str], Sequence[object]]) -> None:
-        stale = [lock for lock in locks if self._read_under[lock]]
+    def refuse_stale_write(self, locks: Sequence[Acquisition], ask: Callable[[str], Sequence[object]]) -> None:
+        """Raise `UsageError` if a read under one of `locks` has used an older snapshot. See `note_statement`."""
+        stale = [lock for lock in locks if self._read_under.get(lock)]
         if not stale:
             return
         if self._isolation is None:

@@ -38,9 +38,10 @@ def watch_connections() -> None:
 @cache
 def watch_sessions() -> None:
     if _is_supported("sqlalchemy"):
-        from coordlib.integrations.lock_rule import sessions
+        from coordlib.integrations.lock_rule import refreshing, sessions
 
         sessions.install()
+        refreshing.install()
 
 
 def warn_of_django() -> None:

@@ -12,7 +12,7 @@ The real one is checked only if it does commit.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any, Final
 from weakref import ref
@@ -30,7 +30,7 @@ from coordlib.sql.snapshots import first_word
 from sqlalchemy import event
 from sqlalchemy.engine import Connection, Engine, RootTransaction
 
-__all__ = ["PATCHES", "check_commit", "install", "name_database", "remedy_for", "restart_joined"]
+__all__ = ["PATCHES", "check_commit", "check_write", "install", "name_database", "remedy_for", "restart_joined"]
 
 PATCHES: Final = PatchSet(SQLALCHEMY, When.LOCKS)
 _on_transaction: Final = partial(PATCHES.wrapper, "sqlalchemy.engine", is_essential=False)
@@ -116,6 +116,14 @@ def check_commit(connection: Connection, *, is_joined: bool) -> None:
     real = _current_transaction(connection)
     if real is not None:
         (real.joined or real if is_joined else real).check_commit()
+
+
+def check_write(connection: Connection, lock: Acquisition) -> None:
+    """Raise `UsageError` if a write under `lock` would be refused. This may run a query."""
+    real = _current_transaction(connection)
+    if real is not None and _commits_later(connection):
+        with closing(connection.connection.cursor()) as cursor:
+            (real.joined or real).refuse_stale_write([lock], partial(_ask, cursor))
 
 
 def _note_statement(cursor: Any, sql: str, parameters: object, context: Any) -> None:

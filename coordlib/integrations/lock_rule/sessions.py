@@ -17,12 +17,14 @@ from coordlib.api.locks.holds import hold_references, row_locks
 from coordlib.api.locks.rows import WatchedTransaction
 from coordlib.databases.sqlalchemy.catalogue import SQLALCHEMY
 from coordlib.integrations.lock_rule import connections
+from coordlib.operations.aio import asyncio
 from coordlib.patches import Function, PatchSet, PrivateName, When
 
 # isort: split
 from sqlalchemy import event
 from sqlalchemy.engine import Connection, NestedTransaction
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
+from sqlalchemy.util import greenlet_spawn
 
 __all__ = ["PATCHES", "install"]
 
@@ -62,9 +64,13 @@ class _Changes(WatchedTransaction):
         self._states.pop(lock, None)
         return problem
 
+    def may_commit(self, lock: Acquisition) -> bool:
+        session = self._session()
+        return session is not None and vars(session).get(_WATCHED) is self
+
     def would_commit(self, lock: Acquisition) -> bool:
         session = self._session()
-        if session is None or vars(session).get(_WATCHED) is not self:
+        if session is None or not self.may_commit(lock):
             return False
         deleted = session.deleted
         for state in self._states[lock]:
@@ -75,6 +81,15 @@ class _Changes(WatchedTransaction):
                 self._class_name = state.class_.__name__
                 return True
         return False
+
+    async def check_flush(self, lock: Acquisition) -> None:
+        session = self._session()
+        if session is None or not self.would_commit(lock):
+            return
+        for connection, _ in _connections_of(session.get_transaction()):
+            run = greenlet_spawn if connection.dialect.is_async else asyncio.to_thread
+            if connection.dialect.name != "sqlite":  # it has no such snapshots, and may be bound to its thread
+                await run(connections.check_write, connection, lock)
 
     def describe(self) -> str:
         return f"the SQLAlchemy session with an unflushed {self._class_name}"

@@ -1,6 +1,7 @@
 """
 The patches of Starlette and FastAPI.
 
+* `dependencies` makes the lock of a dependency cover its view, and keeps it until the commit.
 * `errors` reports to the current transaction the exceptions that become responses.
 * `background` makes background tasks wait for the commit.
 * `sessions` reopens a request's SQLAlchemy sessions for the background tasks that run after it.

@@ -1,0 +1,269 @@
+"""A lock that a FastAPI dependency holds covers its view, and a success is never rolled back after it was sent."""
+
+# ruff: noqa: B008
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Iterator
+from typing import Any
+
+import httpx
+import pytest
+import uvicorn
+from fastapi import BackgroundTasks, Depends, FastAPI, Request
+from fastapi.responses import StreamingResponse
+from fastapi.testclient import TestClient
+from sqlalchemy import Engine, NullPool, create_engine
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+
+from coordlib import Cluster
+from coordlib.integrations.starlette import dependencies
+from tests.support.clusters import client_of
+from tests.support.databases import Postgres
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Account(Base):
+    __tablename__ = "dependency_account"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    cents: Mapped[int]
+
+
+@pytest.fixture
+def engine(postgres: Postgres) -> Iterator[Engine]:
+    engine = create_engine(postgres.url)
+    Base.metadata.create_all(engine)
+    with Session(engine) as session, session.begin():
+        session.add(Account(id=1, cents=0))
+    yield engine
+    Base.metadata.drop_all(engine)
+    engine.dispose()
+
+
+class Shop:
+    """An application, with the dependencies from which a test builds its view."""
+
+    def __init__(self, cluster: Cluster, engine: Engine) -> None:
+        self.app = FastAPI()
+        self.cluster = cluster
+        self.engine = engine
+
+    def session(self) -> Iterator[Session]:
+        with Session(self.engine) as session, session.begin():
+            yield session
+
+    def plain_lock(self) -> Iterator[None]:
+        with self.cluster.lock("account", timeout=60):
+            yield
+
+    async def async_lock(self) -> AsyncIterator[None]:
+        async with self.cluster.lock("account", timeout=60):
+            yield
+
+    def post(self) -> int:
+        return TestClient(self.app, raise_server_exceptions=False).post("/").status_code
+
+    def balance(self) -> int:
+        """Return the balance as the next holder finds it."""
+        with self.cluster.lock("account", timeout=20), Session(self.engine) as session:
+            return session.get_one(Account, 1).cents
+
+
+@pytest.fixture
+def shop(cluster: Cluster, engine: Engine) -> Shop:
+    return Shop(cluster, engine)
+
+
+@pytest.fixture(params=["plain_lock", "async_lock"])
+def lock(request: pytest.FixtureRequest, shop: Shop) -> Any:
+    return getattr(shop, request.param)
+
+
+def pay(session: Session) -> None:
+    session.get_one(Account, 1).cents += 1
+
+
+async def pass_through(request: Request, call_next: Any) -> Any:
+    return await call_next(request)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("has_middleware", [False, True])
+def test_a_release_before_the_response_and_the_commit_is_refused(
+    shop: Shop, lock: Any, is_async: bool, has_middleware: bool
+) -> None:
+    def view(session: Session = Depends(shop.session)) -> None:
+        pay(session)
+
+    async def async_view(session: Session = Depends(shop.session)) -> None:
+        pay(session)
+
+    if has_middleware:
+        shop.app.middleware("http")(pass_through)
+    shop.app.post("/", dependencies=[Depends(lock, scope="function")])(async_view if is_async else view)
+    assert (shop.post(), shop.balance()) == (500, 0)
+
+
+def test_the_lock_covers_later_dependencies(shop: Shop, lock: Any) -> None:
+    def paying(_: None = Depends(lock, scope="function"), session: Session = Depends(shop.session)) -> None:
+        pay(session)
+
+    shop.app.post("/", dependencies=[Depends(paying)])(lambda: None)
+    assert (shop.post(), shop.balance()) == (500, 0)
+
+
+@pytest.mark.parametrize("place", ["view", "stream", "background task"])
+def test_a_lock_that_outlasts_the_response_is_kept_until_the_commit(shop: Shop, lock: Any, place: str) -> None:
+    is_locked_at_commit = []
+
+    def checking_session() -> Iterator[Session]:
+        with Session(shop.engine) as session, session.begin():
+            yield session
+            is_locked_at_commit.append(shop.cluster.lock("account").locked())
+
+    @shop.app.post("/")
+    def view(tasks: BackgroundTasks, session: Session = Depends(checking_session), _: None = Depends(lock)) -> Any:
+        if place == "stream":
+            return StreamingResponse(str(pay(session)) for _ in range(1))
+        return pay(session) if place == "view" else tasks.add_task(pay, session)
+
+    assert shop.post() == 200
+    assert is_locked_at_commit == [True] and not shop.cluster.lock("account").locked()
+    assert shop.balance() == 1
+
+
+def test_a_lost_lock_fails_the_request_before_its_response(shop: Shop) -> None:
+    def grant() -> Iterator[Any]:
+        with shop.cluster.lock("account") as grant:
+            yield grant
+
+    @shop.app.post("/")
+    def view(held: Any = Depends(grant), session: Session = Depends(shop.session)) -> None:
+        pay(session)
+        shop.cluster.lock("account").break_(force=True)
+        held.sleep(30)  # until it is lost
+
+    assert (shop.post(), shop.balance()) == (500, 0)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(("level", "expected"), [("READ COMMITTED", (200, 1)), ("REPEATABLE READ", (500, 0))])
+def test_an_older_snapshot_fails_the_request_before_its_response(
+    shop: Shop, lock: Any, is_async: bool, level: str, expected: tuple[int, int]
+) -> None:
+    def plain_session() -> Iterator[Session]:
+        with Session(shop.engine.execution_options(isolation_level=level)) as session, session.begin():
+            session.get(Account, 2)
+            yield session
+
+    async def async_session() -> AsyncIterator[AsyncSession]:
+        engine = create_async_engine(shop.engine.url, isolation_level=level, poolclass=NullPool)
+        async with AsyncSession(engine) as session, session.begin():
+            await session.get(Account, 2)
+            yield session
+
+    @shop.app.post("/")
+    async def view(session: Any = Depends(async_session if is_async else plain_session), _: Any = Depends(lock)) -> Any:
+        return await session.run_sync(pay) if is_async else pay(session)
+
+    assert (shop.post(), shop.balance()) == expected
+
+
+@pytest.mark.usefixtures("lagging_copies")
+@pytest.mark.parametrize("kind", ["lock", "election"])
+def test_a_view_reads_what_the_previous_holder_wrote_to_a_sequential_map(cluster: Cluster, kind: str) -> None:
+    with client_of(cluster) as client:
+        stock = client.map("stock", consistency="sequential")
+
+        def hold() -> Iterator[None]:
+            with getattr(client, kind)("stock"):
+                yield
+
+        app = FastAPI()
+        app.get("/", dependencies=[Depends(hold)])(lambda: stock.get("sold"))
+        stock.get("sold")
+        cluster.map("stock")["sold"] = 1
+        assert stock.get("sold") is None
+        assert TestClient(app).get("/").json() == 1
+
+
+def test_a_session_that_never_ends_does_not_keep_the_lock(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dependencies, "KEEP_SECONDS_MAX", 0.05)
+    with Session(shop.engine) as session, TestClient(shop.app) as client:
+        shop.app.post("/", dependencies=[Depends(shop.plain_lock)])(lambda: pay(session))
+        client.post("/")
+        assert shop.balance() == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("committer", ["earlier dependency", "later dependency", "middleware", "ASGI middleware"])
+def test_more_requests_than_threads_all_pay(shop: Shop, lock: Any, committer: str) -> None:
+    def remember(request: Request, session: Session = Depends(shop.session)) -> None:
+        request.state.session = session
+
+    async def commit_before_response(request: Request, call_next: Any) -> Any:
+        with Session(shop.engine) as request.state.session, request.state.session.begin():
+            return await call_next(request)
+
+    async def commit_after_response(scope: Any, receive: Any, send: Any) -> None:
+        with Session(shop.engine) as session, session.begin():
+            await shop.app({**scope, "state": {"session": session}}, receive, send)
+
+    order = {"earlier dependency": [remember, lock], "later dependency": [lock, remember]}.get(committer, [lock])
+
+    @shop.app.post("/", dependencies=[Depends(each) for each in order])
+    def view(request: Request) -> None:
+        pay(request.state.session)
+
+    async def post_all() -> None:
+        app = commit_after_response if committer == "ASGI middleware" else shop.app
+        server = uvicorn.Server(uvicorn.Config(app, lifespan="off", log_config=None, ws="none"))
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            serving = asyncio.create_task(server.serve([listener]))
+            url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+            async with httpx.AsyncClient(timeout=100, trust_env=False) as client:
+                responses = await asyncio.gather(*(client.post(url) for _ in range(45)))
+            balance = await asyncio.to_thread(shop.balance)
+            server.should_exit = True
+            await serving
+        assert ([response.status_code for response in responses], balance) == ([200] * 45, 45)
+
+    if committer == "middleware":
+        shop.app.middleware("http")(commit_before_response)
+    asyncio.run(post_all())
+
+
+@pytest.mark.slow
+def test_the_first_request_of_a_process_is_covered() -> None:
+    program = """
+import coordlib, fastapi.testclient, functools, sqlalchemy
+from fastapi import Depends
+
+app = fastapi.FastAPI()
+get_cluster = functools.cache(coordlib.local)
+
+def connect():
+    with sqlalchemy.create_engine("sqlite://", connect_args={"check_same_thread": False}).begin() as connection:
+        connection.exec_driver_sql("CREATE TABLE payment (cents INT)")
+        yield connection
+
+def lock():
+    with get_cluster().lock("account"):
+        yield
+
+@app.post("/")
+def pay(connection=Depends(connect), _=Depends(lock, scope="function")):
+    connection.exec_driver_sql("INSERT INTO payment VALUES (1)")
+
+fastapi.testclient.TestClient(app).post("/")
+"""
+    result = subprocess.run([sys.executable, "-c", program], check=False, capture_output=True, text=True, timeout=60)
+    assert "UsageError: lock 'account' was released before" in result.stderr
