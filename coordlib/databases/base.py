@@ -14,11 +14,13 @@ from abc import abstractmethod
 from asyncio import AbstractEventLoop
 from collections.abc import Callable, Coroutine
 from enum import Enum
+from functools import partial
 from typing import Any, ClassVar, Final, Generic, TypeVar
 
 from coordlib.databases.connection_limit import Release
 from coordlib.databases.watchdog import GRACE_SECONDS, watchdog
 from coordlib.errors import FlavourError, invariant
+from coordlib.operations.request import Do
 from coordlib.operations.tasks import wait_in_loop
 from coordlib.txn.branches import (
     AsyncBranch,
@@ -26,6 +28,7 @@ from coordlib.txn.branches import (
     BranchHeuristic,
     BranchUnknown,
     Finish,
+    LockAwareBranch,
     Resource,
     StagedBranch,
     Vote,
@@ -161,12 +164,14 @@ class BranchBase(Branch[C], Generic[R, C]):
         database: The database that a server has reported when the branch began.
         has_notified: Whether the text of a statement has shown a NOTIFY. Only PostgreSQL has that.
         has_only_read: Whether an ORM has seen from the text of all statements that they change nothing.
+        has_statements: Whether the application is known to have run a statement. Only PostgreSQL needs this.
     """
 
     resource: R
     database: DatabaseName
     has_notified = False
     has_only_read = False
+    has_statements = False
 
     OPTIONS: ClassVar[tuple[str, ...]] = ()
     """
@@ -242,7 +247,7 @@ class BranchBase(Branch[C], Generic[R, C]):
         return BranchUnknown(f"COMMIT in {self.resource.name!r} may or may not have taken effect: {reason}")
 
 
-class AdapterBranch(BranchBase[R, C], StagedBranch[C]):
+class AdapterBranch(BranchBase[R, C], StagedBranch[C], LockAwareBranch[C]):
     """
     A blocking branch of a `PooledResource`, with the methods that an ORM needs to run it on its own connection.
 
@@ -310,6 +315,10 @@ class LoopBranch(AsyncBranch[Any]):
 
     def rollback(self) -> None:
         self._run_in_loop(self.arollback)
+
+    def _loop_step(self, method: Callable[[], Coroutine[Any, Any, object]]) -> Do:
+        """Return a step that runs `method` in the event loop, whether a task or another thread performs the step."""
+        return Do(partial(self._run_in_loop, method), method)
 
     def _run_in_loop(self, method: Callable[[], Coroutine[Any, Any, T]]) -> T:
         if asyncio._get_running_loop() is not None:

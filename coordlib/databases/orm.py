@@ -18,15 +18,17 @@ from abc import abstractmethod
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from enum import Enum, auto
+from functools import partial
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from coordlib.databases.base import AdapterBranch, Phase, ResourceBase, cleaning_up, sqlstate_of
 from coordlib.databases.pools import CONNECT_S, PooledResource, default_connect_s
 from coordlib.databases.watchdog import watching
 from coordlib.operations.parallel import Stages
+from coordlib.operations.request import Do
 from coordlib.sql.statements import Impact
 from coordlib.system import fork
-from coordlib.txn.branches import BranchFailed, StagedBranch, Vote
+from coordlib.txn.branches import BranchFailed, RowLock, StagedBranch, Vote
 from coordlib.txn.gtid import text_of
 from coordlib.txn.orms import FrameworkBranch, FrameworkResource
 
@@ -101,6 +103,7 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
         self._branch: AdapterBranch[Any, Any] | None = None
         self._is_released = False  # whether the connection has been given back to the ORM
         self._has_used_advisory_locks = False
+        self._is_checked = False  # whether `_check` has passed
 
     def __repr__(self) -> str:
         return f"<branch of {text_of(self.gtid)} in {self.resource.name!r}>"
@@ -144,6 +147,16 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
 
     def has_snapshot(self) -> bool:
         return self._branch is not None and self._branch.has_snapshot()
+
+    def wait_step(self, locks: Collection[RowLock]) -> Do | None:
+        return None if self._branch is None else self._branch.wait_step(locks)
+
+    def secure_step(self, locks: Collection[RowLock]) -> Do:
+        return Do(partial(self._secure, locks))
+
+    def _secure(self, locks: Collection[RowLock]) -> bool:
+        with self._voting():
+            return self._branch is None or bool(self._branch.secure_step(locks).run())
 
     def prepare(self) -> Vote:
         with self._voting():
@@ -213,7 +226,9 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
     def _voting(self) -> Iterator[None]:
         """Wrap a prepare or a one-phase commit. Check the ORM's state first, and give up the branch after an error."""
         try:
-            self._check()
+            if not self._is_checked:  # as it is after `secure_step`
+                self._check()
+                self._is_checked = True
             if self._branch is not None:
                 self._branch.has_notified |= Impact.NOTIFIES in self._history
                 self._branch.has_only_read = self.has_only_read

@@ -19,6 +19,7 @@ from coordlib.config.model import plain_name
 from coordlib.credentials import redact
 from coordlib.errors import UsageError
 from coordlib.operations.parallel import Stages
+from coordlib.operations.request import Do
 from coordlib.txn.gtid import resource_tag
 
 __all__ = [
@@ -30,10 +31,12 @@ __all__ = [
     "BranchUnknown",
     "ConnectedTooLate",
     "Finish",
+    "LockAwareBranch",
     "PreparedBranch",
     "Recoverable",
     "Resource",
     "ResourceBusy",
+    "RowLock",
     "StagedBranch",
     "Vote",
 ]
@@ -126,6 +129,15 @@ class PreparedBranch(NamedTuple):
     gtid: bytes
     bqual: bytes  # made by `BranchName.pack`
     detail: str  # the database's own name for the branch, shown to operators
+
+
+class RowLock(NamedTuple):
+    """A grant of one of the cluster's locks, which protects the rows that a transaction reads and writes under it."""
+
+    cluster: bytes  # the unique id of the lock's cluster
+    name: bytes
+    token: int
+    is_shared: bool  # whether it is a read lock
 
 
 # -- resources -----------------------------------------------------------------------------------------------
@@ -441,6 +453,27 @@ class AsyncBranch(Branch[C]):
     @abstractmethod
     async def ahas_snapshot(self) -> bool:
         """Return True if the branch reads from a snapshot. See `Branch.has_snapshot`."""
+
+
+class LockAwareBranch(Branch[C]):
+    """
+    A branch that may commit in one phase although its transaction has locks. It is not part of the public contract.
+
+    Any other branch is then prepared if it can be, so that the cluster pins the locks. See `coordlib.txn.locks`.
+    """
+
+    def wait_step(self, locks: Collection[RowLock]) -> Do | None:
+        """Return a step that waits for the one-phase commits of earlier holders of `locks`, if there can be any."""
+        return None
+
+    def secure_step(self, locks: Collection[RowLock]) -> Do:
+        """
+        Return a step that makes later holders of `locks` wait for the branch's one-phase commit.
+
+        Its result is True if `commit_one_phase` may follow, and False if `prepare` must. It commits nothing, and raises
+        the errors of `prepare`.
+        """
+        return Do(lambda: True)
 
 
 class StagedBranch(Branch[C]):

@@ -161,7 +161,8 @@ def _choose_way_and_commit_gen(tx: TransactionRecord, context: CommitContext) ->
     Choose the way to commit, and carry it out. If this raises before a rollback, `commit_gen` cleans up.
 
     A transaction commits directly if it has one participant, has nothing for the log to check or apply, and is not
-    *exported*: it has not been passed to another application, for example in an HTTP header.
+    *exported*: it has not been passed to another application, for example in an HTTP header. Under a lock, the
+    participant must also be able to secure that commit (see `locks`).
 
     A transaction that must not write asks even a single participant to vote, because the vote shows whether it has
     written. That is so with `read_only=True`, after an exception in a view, and after a call that did not do its work.
@@ -180,9 +181,10 @@ def _choose_way_and_commit_gen(tx: TransactionRecord, context: CommitContext) ->
     if len(tx.participants) == 1 and not tx.change.is_needed and not needs_vote:
         (participant,) = tx.participants
         if not tx.is_read_only:
-            return (yield from _commit_directly_gen(tx, participant, context))
+            if not tx.row_locks or (yield from _secure_gen(tx, participant, context)):
+                return (yield from _commit_directly_gen(tx, participant, context))
         # A resource that cannot prepare cannot vote either, so ask its branch whether it has written.
-        if isinstance(participant, LocalParticipant) and not participant.branch.resource.can_prepare:
+        elif isinstance(participant, LocalParticipant) and not participant.branch.resource.can_prepare:
             may_have_written = yield Do(participant.branch.has_written)
             if may_have_written:
                 raise not_read_only_error(participant.label, "may have written (see Branch.has_written)")
@@ -440,6 +442,22 @@ def _prepared_branches(tx: TransactionRecord) -> list[BranchKey]:
 
 
 # -- locks ---------------------------------------------------------------------------------------------------
+
+
+def _secure_gen(tx: TransactionRecord, participant: Participant, context: CommitContext) -> OpGen[bool]:
+    """
+    Make later holders of the locks wait for the participant's one-phase commit. Return False if it has to prepare.
+
+    Raises:
+        TransactionAborted: The participant cannot commit, and has been rolled back.
+    """
+    try:
+        return (yield from participant.secure_gen(list(tx.row_locks), tx.expires_ms, context.clock))
+    except Exception as error:
+        is_late = context.clock() >= tx.expires_ms
+        yield from abort_gen(tx, context, ended=[participant] if isinstance(error, BranchFailed) else [])
+        failure = voted_no_error(tx, context, participant, error, is_late=is_late)
+    raise failure
 
 
 def _pin_and_check_locks_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:

@@ -12,25 +12,32 @@ the decision, and on the shard whose log records it:
 * If the lock is on the same shard, the decision itself checks the guard and pins the lock.
 * If the lock is on another shard, or a called service holds it, `pin_gen` checks the guard and pins the lock once the
   branches have prepared. `loss_of` then checks the holder's clock.
-* If no branch has prepared, as in a one-phase commit, there is nothing to wait for and so no pin. The holder's clock is
-  then the only check, unless there is a decision on the lock's shard.
+* If no branch has prepared, there is no pin. The holder's clock is then the only check, unless there is a decision on
+  the lock's shard.
+
+A one-phase commit has no pin either, and could arrive after its lock has passed on. So a transaction with `row_locks`
+first asks its only participant to *secure* the commit: to make the locks' later holders wait for it in the database,
+which they do in `wait_for_earlier_holders_gen`. The holder's clock is checked after that. A participant that cannot
+secure its commit prepares instead.
 
 `machine.locks` implements pins, and `api.transactions.locks` tracks which locks a transaction holds.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple, Protocol
 
 from coordlib.errors import CoordError
 from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import Failure, OpGen, Request, StepResult, Together
+from coordlib.txn.branches import LockAwareBranch, RowLock
 from coordlib.txn.outcomes import ALL_HIGHEST
-from coordlib.txn.participants import BranchKey
+from coordlib.txn.participants import BranchKey, LocalParticipant
+from coordlib.txn.work import Work
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["HeldLock", "ServiceLocks", "loss_of", "pin_gen", "unpin_request"]
+__all__ = ["HeldLock", "ServiceLocks", "loss_of", "pin_gen", "unpin_request", "wait_for_earlier_holders_gen"]
 
 
 class HeldLock(NamedTuple):
@@ -70,6 +77,24 @@ def loss_of(locks: Sequence[HeldLock]) -> CoordError | None:
     except CoordError as error:
         return error
     return None
+
+
+def wait_for_earlier_holders_gen(work: Work, locks: Collection[RowLock]) -> OpGen[None]:
+    """
+    Wait until no earlier holder of `locks` is still committing in a database that the transaction already uses.
+
+    A branch that begins later waits for all of `work.row_locks` itself. After an error, the transaction cannot commit.
+    """
+    for participant in work.participants.copy():
+        if isinstance(participant, LocalParticipant) and isinstance(participant.branch, LockAwareBranch):
+            step = participant.branch.wait_step(locks)
+            if step is None:
+                continue
+            try:
+                yield step
+            except BaseException:
+                work.doom(f"the wait for the previous holder of a lock to commit in {participant.label} has failed")
+                raise
 
 
 def pin_gen(

@@ -26,7 +26,7 @@ from coordlib.errors import RefusalReason
 from coordlib.frameworks import HookContext
 from coordlib.operations.request import Do
 from coordlib.sql.statements import Dialect, Statement
-from coordlib.txn.branches import Branch, Recoverable, Resource
+from coordlib.txn.branches import Branch, LockAwareBranch, Recoverable, Resource
 from coordlib.txn.savepoints import Savepoints
 
 __all__ = [
@@ -293,7 +293,7 @@ class FrameworkResource(Resource[C]):
         return False
 
 
-class FrameworkBranch(Branch[Any]):
+class FrameworkBranch(LockAwareBranch[Any]):
     """
     A branch on an ORM's connection.
 

@@ -15,7 +15,7 @@ the caller run the steps of all participants in parallel, on a thread or in an e
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from coordlib.errors import ResourceNotTwoPhase
@@ -26,7 +26,9 @@ from coordlib.txn.branches import (
     BranchFailed,
     BranchHeuristic,
     Finish,
+    LockAwareBranch,
     Recoverable,
+    RowLock,
     StagedBranch,
     Vote,
 )
@@ -116,6 +118,13 @@ class Participant(Protocol):
 
     def read_vote(self, outcome: StepResult) -> PrepareResult:
         """Interpret the result of the step from `prepare`, and update `prepared`."""
+
+    def secure_gen(self, locks: Collection[RowLock], deadline_ms: int, clock: Callable[[], int]) -> OpGen[bool]:
+        """
+        Make later holders of `locks` wait for its one-phase commit. Return False if it has to prepare instead.
+
+        This commits nothing. A local branch raises the errors of `Branch.prepare`.
+        """
 
     def commit_one_phase(self, deadline_ms: int) -> Request | Do:
         """Return the step that asks it to commit without a decision, because it is the only participant."""
@@ -315,6 +324,13 @@ class LocalParticipant:
             return PrepareResult()
         self.prepared = ((self.branch.resource.name, self.node, self.branch.bqual),)
         return PrepareResult(self.prepared)
+
+    def secure_gen(self, locks: Collection[RowLock], deadline_ms: int, clock: Callable[[], int]) -> OpGen[bool]:
+        if not isinstance(self.branch, LockAwareBranch):
+            # There is no alternative if it cannot prepare. SQLite is safe, because its transactions never overlap.
+            return not self.branch.resource.can_prepare
+        is_secure: bool = yield self.branch.secure_step(locks)
+        return is_secure
 
     def commit_one_phase(self, deadline_ms: int) -> Do:
         acommit_one_phase = None if self._async is None else self._async.acommit_one_phase

@@ -6,8 +6,9 @@ vote. Once the replicated log has decided the transaction, the caller sends the 
 caller's side of this exchange, and `service_branches` has the service's side.
 
 On the wire, the body of a call is the CBOR array ``[1, verb, service, gtid, branch_number, seq, deadline_ms, operation,
-payload, may_wait]``. The reply is ``[1, status, payload]``, to which a vote may add `ServiceReply.databases_read`, and
-a result its `CallReport`. The first number is the format, which must match.
+payload, may_wait]``, to which a CALL may add `ServiceCall.locks`. The reply is ``[1, status, payload]``, to which a
+vote may add `ServiceReply.databases_read`, and a result its `CallReport`. The first number is the format, which must
+match.
 
 =========  ==============================================================  =======================================
 verb       request                                                         replies
@@ -18,6 +19,8 @@ PREPARE    vote; `seq` is one more than in the last CALL                   VOTED
 COMMIT     commit the prepared branches                                    ENDED, PENDING, REFUSED, BUSY
 ABORT      roll back, and refuse all later messages                        ENDED, PENDING, REFUSED, BUSY
 COMMIT_1P  commit in one phase: this is the only participant               ENDED, VOTED (several branches), NO, ...
+SECURE     make later holders of the calls' `locks` wait for a COMMIT_1P   RETURNED (True, or False if PREPARE
+                                                                           must follow), REFUSED, BUSY
 =========  ==============================================================  =======================================
 
 If a call or a vote fails because of a conflict, so that the transaction may succeed when it runs again, the reply is
@@ -35,6 +38,7 @@ from coordlib.errors import RemoteProtocolError
 from coordlib.operations.request import Request
 from coordlib.operations.special_requests import QueuedCall
 from coordlib.txn.aborts import text_of_error
+from coordlib.txn.branches import RowLock
 from coordlib.txn.gtid import GTID_SIZE
 from coordlib.wire.messages import RequestKind
 
@@ -69,6 +73,7 @@ class Verb(IntEnum):
     COMMIT = 3
     ABORT = 4
     COMMIT_1P = 5
+    SECURE = 6
 
 
 class Status(IntEnum):
@@ -116,6 +121,7 @@ class ServiceCall(NamedTuple):
     # True if the call may queue for one of the host's threads. That is only safe if its transaction holds nothing yet,
     # such as locked rows, because the calls that occupy the threads could be waiting for what it holds.
     may_wait: bool = False
+    locks: Sequence[RowLock] = ()  # those that protect the rows of the caller's transaction
 
     def request(self, target: int, deadline_ms: int) -> Request:
         """Return a request that sends this message to the session `target`. `deadline_ms` is on the local clock."""
@@ -124,7 +130,10 @@ class ServiceCall(NamedTuple):
         return Request(RequestKind.CALL, self.encode(), deadline_ms, target=target)
 
     def encode(self) -> bytes:
-        return encode((FORMAT, *self))
+        fields: list[object] = list(self[:-1])
+        if self.locks:
+            fields.append([tuple(lock) for lock in self.locks])
+        return encode((FORMAT, *fields))
 
 
 class ServiceReply(NamedTuple):
@@ -191,8 +200,8 @@ def decode_service_call(body: bytes) -> ServiceCall:
     Raises:
         RemoteProtocolError: The body is malformed or uses a different format version.
     """
-    call = ServiceCall(*_decode(body, field_counts=(9,), kind="call to a service"))
-    if [type(item) for item in call] != _CALL_FIELD_TYPES or call.verb not in _VERBS:
+    call = ServiceCall(*_decode(body, field_counts=(9, 10), kind="call to a service"))
+    if [type(item) for item in call[:-1]] != _CALL_FIELD_TYPES or call.verb not in _VERBS:
         raise RemoteProtocolError("malformed call to a service")
     # Only a CALL can be sent outside a transaction.
     is_gtid_valid = len(call.gtid) == GTID_SIZE or (not call.gtid and call.verb == Verb.CALL)
@@ -200,7 +209,9 @@ def decode_service_call(body: bytes) -> ServiceCall:
     are_names_valid = max(len(call.service), len(call.operation)) <= _TEXT_MAX
     if not (is_gtid_valid and are_numbers_valid and are_names_valid):
         raise RemoteProtocolError("malformed call to a service")
-    return call
+    if call.locks == ():
+        return call
+    return call._replace(locks=[RowLock(*row) for row in checked_rows(call.locks, bytes, bytes, int, bool)])
 
 
 def decode_service_reply(body: bytes) -> ServiceReply:

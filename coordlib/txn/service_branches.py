@@ -43,7 +43,7 @@ from coordlib.txn.advisory import HELD_OUTSIDE
 from coordlib.txn.branches import Branch, BranchFailed, Finish
 from coordlib.txn.exports import LISTENERS
 from coordlib.txn.gtid import session_of
-from coordlib.txn.locks import loss_of, pin_gen, unpin_request
+from coordlib.txn.locks import loss_of, pin_gen, unpin_request, wait_for_earlier_holders_gen
 from coordlib.txn.outcomes import ALL_OUTCOMES
 from coordlib.txn.participants import (
     BranchKey,
@@ -194,6 +194,9 @@ class ServiceBranches:
                 reply = yield from self._prepare_gen(branch)
             elif call.verb == Verb.COMMIT_1P:
                 reply = yield from self._one_phase_gen(branch)
+            elif call.verb == Verb.SECURE:
+                is_secure = yield from self._secure_gen(branch)
+                reply = ServiceReply(Status.RETURNED, is_secure)
             else:
                 reply = yield from self._apply_decision_gen(branch, commit=call.verb == Verb.COMMIT)
             if reply.status == Status.NO:
@@ -296,7 +299,11 @@ class ServiceBranches:
         reads: set[str] = set()
         branch.reads_to_report = reads
         earlier_calls = branch.undone_calls.mark()
+        new_locks = [lock for lock in call.locks if lock not in branch.row_locks]
         try:
+            if new_locks:
+                branch.row_locks.update(dict.fromkeys(new_locks))
+                yield from wait_for_earlier_holders_gen(branch, new_locks)
             result: bytes = yield execute(branch, call.operation, call.payload)
         except Exception as error:
             # The operation may be half done. The transaction must abort even if the caller ignores this error.
@@ -438,16 +445,33 @@ class ServiceBranches:
         yield from _release_before_hooks_gen(branch)
         return self._end_without_hooks(branch, vote, is_committed=False)
 
+    def _secure_gen(self, branch: ServiceBranch) -> OpGen[bool]:
+        """Return True if the branch may commit in one phase, for which later holders of its locks will then wait."""
+        # Callees and services that this branch has called, and its own hooks, all wait for an outcome from the log.
+        has_dependants = branch.is_exported or branch.services or branch.on_outcome
+        needs_two_phases = len(branch.participants) != 1 or has_dependants or branch.state is not BranchState.ACTIVE
+        if needs_two_phases or branch.doomed or branch.is_abort_requested or branch.undone_calls:
+            return False
+        if not branch.row_locks:
+            return True
+        if branch.is_secure is None:
+            (participant,) = branch.participants
+            locks = list(branch.row_locks)
+            try:
+                branch.is_secure = yield from participant.secure_gen(locks, branch.expires_ms, self._recovery.clock)
+            except Exception as error:
+                branch.has_conflict = self._is_conflict(error)
+                branch.doom(text_of_error(error))
+        return bool(branch.is_secure)
+
     def _one_phase_gen(self, branch: ServiceBranch) -> OpGen[ServiceReply]:
         """Commit the branch at once if it has a single database and nothing else. Otherwise prepare it and vote."""
+        is_secure = yield from self._secure_gen(branch)
         if branch.locks is not None:
             loss = loss_of(branch.locks.held())
             if loss is not None:
                 branch.doom(str(loss))
-        # Callees and services that this branch has called, and its own hooks, all wait for an outcome from the log.
-        has_dependants = branch.is_exported or branch.services or branch.on_outcome
-        needs_two_phases = len(branch.participants) != 1 or has_dependants
-        if needs_two_phases or branch.doomed or branch.is_abort_requested or branch.undone_calls:
+        if not is_secure or branch.doomed or branch.is_abort_requested:
             return (yield from self._prepare_gen(branch))
         (participant,) = branch.participants
         (outcome,) = yield Together([participant.commit_one_phase(branch.expires_ms)])

@@ -17,7 +17,7 @@ from coordlib.errors import AbortReason, TransactionAborted
 from coordlib.timeouts import describe_times
 from coordlib.txn.aborts import TransactionFault, abort_error, describe_abort
 from coordlib.txn.advisory import AdvisoryLocks
-from coordlib.txn.branches import Branch, Recoverable
+from coordlib.txn.branches import Branch, Recoverable, RowLock
 from coordlib.txn.calls import CallHistory
 from coordlib.txn.gtid import text_of
 from coordlib.txn.participants import Participant
@@ -25,7 +25,7 @@ from coordlib.txn.remote_participant import RemoteParticipant
 from coordlib.txn.reservations import Reservations
 from coordlib.txn.undone_calls import UndoneCalls
 
-__all__ = ["BRANCHES_MAX", "Stage", "Work", "warn_of_refusal"]
+__all__ = ["BRANCHES_MAX", "BranchContext", "Stage", "Work", "warn_of_refusal"]
 
 log = logging.getLogger("coordlib")
 
@@ -99,6 +99,8 @@ class Work(ABC):
 
         # -- locks
         self.advisory_locks = AdvisoryLocks()  # the session-level database locks that the application has used
+        # The locks that protect its rows, as an ordered set. In a service, they include those of its callers.
+        self.row_locks: dict[RowLock, None] = {}
         # Whether the cluster may have pinned locks for the transaction. If so, this process must report each finished
         # branch at once, to free the locks.
         self.has_pins = False
@@ -296,3 +298,29 @@ class Work(ABC):
 
     def _describe_times(self, now_ms: int) -> str:
         return describe_times(now_ms - self._began_ms, self.timeout_ms)
+
+
+class BranchContext:
+    """
+    What a branch may know of its transaction.
+
+    This is the argument `remaining_s` of `Resource.begin`, which is only a function as far as applications know.
+    """
+
+    __slots__ = ("_clock", "_work")
+
+    def __init__(self, work: Work, clock: Callable[[], int]) -> None:
+        self._work = work
+        self._clock = clock
+
+    def __call__(self) -> float:
+        """Return the number of seconds until the transaction's timeout."""
+        return max(0, self._work.expires_ms - self._clock()) / 1000
+
+    @property
+    def row_locks(self) -> list[RowLock]:
+        return list(self._work.row_locks)
+
+    def time_out(self, why: str) -> TransactionAborted:
+        """Prevent the commit because a wait has lasted until the deadline, and return the error to raise."""
+        return self._work.abort_later("deadline", why, self._clock())

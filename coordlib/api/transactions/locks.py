@@ -27,6 +27,7 @@ from coordlib.api.locks.deadlocks import explain_endless_wait
 from coordlib.api.locks.holds import Hold, context_holds, current_keeper
 from coordlib.api.locks.inspection import explain_gen
 from coordlib.api.locks.spec import LockSpec
+from coordlib.api.recipes.elections import LOCK_PREFIX
 from coordlib.api.routing import index_of, root_of
 from coordlib.api.transactions.iterators import IteratorArguments
 from coordlib.errors import CoordError, LockTimeout, TransactionAborted, TransactionConflict, UsageError
@@ -34,8 +35,9 @@ from coordlib.machine.locks import SHARED
 from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import OpGen, Pause, SessionState, Success, Together
 from coordlib.txn.aborts import TransactionFault
+from coordlib.txn.branches import RowLock
 from coordlib.txn.commit import GRACE_MS
-from coordlib.txn.locks import HeldLock
+from coordlib.txn.locks import HeldLock, wait_for_earlier_holders_gen
 from coordlib.txn.participants import LocalParticipant
 from coordlib.txn.transaction import TransactionRecord
 from coordlib.txn.work import Work
@@ -140,6 +142,9 @@ class TransactionLocks:
         # The timeouts that those attempts have used up. The function's next request with the same keys and the same
         # timeout does not wait again.
         self._spent_timeouts: set[tuple[_Keys, float | None]] = set()
+        for hold in context_holds():
+            if hold.is_open:
+                work.row_locks.update(_row_locks_of(hold.acquisition))
 
     @property
     def is_empty(self) -> bool:
@@ -157,6 +162,7 @@ class TransactionLocks:
     def keep(self, acquisition: Acquisition) -> None:
         """Retain a granted lock until the transaction finishes."""
         self._retained[acquisition] = None
+        self._work.row_locks.update(_row_locks_of(acquisition))
         is_still_held = acquisition.retain(self)  # from now on, it stays held until `acquisition.drop(self)`
         if not is_still_held:
             self._retained.pop(acquisition, None)  # another thread has just released it
@@ -328,6 +334,8 @@ class TransactionLocks:
         is_semaphore = spec.permits not in (1, SHARED)  # neither an exclusive lock nor a read lock
         if not is_semaphore:  # a semaphore protects no data, so an earlier snapshot is harmless
             yield from self._check_snapshots_gen(spec)
+        if self._work.participants and (row_locks := _row_locks_of(granted)):
+            yield from wait_for_earlier_holders_gen(self._work, row_locks)
         return granted
 
     def _request_gen(self, acquisition: Acquisition) -> OpGen[Acquisition]:
@@ -523,6 +531,20 @@ def holds_lock(node: Node) -> bool:
         return True
     keeper = current_keeper(node)
     return keeper is not None and not keeper.is_empty
+
+
+def _row_locks_of(acquisition: Acquisition) -> dict[RowLock, None]:
+    """Describe each name of a granted lock for the databases, unless the lock protects no rows."""
+    spec = acquisition.spec
+    is_semaphore = spec.permits not in (1, SHARED)
+    is_for_application = not spec.is_internal or spec.name.startswith(LOCK_PREFIX)  # an election
+    if is_semaphore or not is_for_application or acquisition.session.state is SessionState.INHERITED:
+        return {}
+    try:
+        cluster = spec.node.cluster_uuid
+    except CoordError:
+        return {}  # its cluster object was closed, which the commit will report
+    return {RowLock(cluster, key, acquisition.token, spec.permits == SHARED): None for key in spec.keys}
 
 
 def _release_all_gen(acquisitions: list[Acquisition]) -> OpGen[None]:

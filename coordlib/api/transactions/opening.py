@@ -22,6 +22,7 @@ from coordlib.operations.request import Do, OpGen, Together
 from coordlib.txn.branches import AsyncBranch, AsyncResource, Branch, ConnectedTooLate, Recoverable, Resource
 from coordlib.txn.orms import FrameworkBranch
 from coordlib.txn.participants import LocalParticipant, check_can_prepare
+from coordlib.txn.work import BranchContext
 
 __all__ = ["aopen_branch", "branch_of", "late_connection_error", "open_branch"]
 
@@ -134,10 +135,7 @@ def _begin_arguments(
         # The resource is about to fail for lack of time. Record the true cause first, so that it is not blamed.
         work.note_expiry(f"the time ran out before the application had reached resource {resource.name!r}")
 
-    def remaining_seconds() -> float:
-        return max(0, work.expires_ms - clock()) / 1000
-
-    return work.gtid, work.name_branch(resource.tag), remaining_seconds
+    return work.gtid, work.name_branch(resource.tag), BranchContext(work, clock)
 
 
 def _check_is_branch(resource: Resource[Any], branch: object) -> None:

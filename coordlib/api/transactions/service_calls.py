@@ -31,6 +31,7 @@ from coordlib.errors import (
     CallTimeout,
     CoordError,
     Overloaded,
+    RemoteProtocolError,
     ServiceError,
     ServiceUnreachable,
     TransactionAborted,
@@ -243,7 +244,7 @@ class ServiceCaller:
         If no reply ever arrives, the transaction can no longer commit.
         """
         began_ms = self._node.clock()
-        request = participant.call(operation, payload, work.expires_ms)
+        request = participant.call(operation, payload, work.expires_ms, list(work.row_locks))
         # `work.calls` detects calls that may have missed each other's uncommitted writes.
         work.calls.note_sent(participant, current_context.get().independent_calls_id)
         may_have_arrived = False  # whether the host may have received an earlier attempt
@@ -263,7 +264,10 @@ class ServiceCaller:
                 if self._is_out_of_time(work):
                     problem = "did not answer in time" if may_have_arrived else "was overloaded until the timeout"
                     raise self._abort_for_timeout(work, operation, began_ms, problem) from error
-            except BaseException:
+            except BaseException as error:
+                if isinstance(error, RemoteProtocolError) and participant.leave_out_locks():
+                    request = participant.call_again(operation, payload, work.expires_ms)
+                    continue
                 self._doom_for_interruption(work, operation)
                 raise
 

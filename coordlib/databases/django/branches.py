@@ -108,6 +108,8 @@ class DjangoBranch(OrmBranch[AliasResource]):
 
     def before_statement(self, statement: Statement) -> None:
         """Record the impact of a statement that is about to run in the branch."""
+        if self._branch is not None:
+            self._branch.has_statements = True
         if statement is not PLAIN_READ:
             self._note_impact(statement)
         if self._transaction_at_begin.is_callee:

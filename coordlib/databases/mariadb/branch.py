@@ -10,7 +10,7 @@ import contextlib
 import hashlib
 import math
 from abc import abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 
@@ -25,9 +25,10 @@ from coordlib.databases.mariadb.session import ServerSession, code_of
 from coordlib.databases.mariadb.statement_watch import StatementWatch
 from coordlib.databases.pools import PooledResource, ReadOnlyServer
 from coordlib.errors import ConfigError, UsageError, invariant
+from coordlib.operations.request import Do
 from coordlib.sql.lexer import Dialect
 from coordlib.txn.aborts import text_of_error
-from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
+from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, RowLock, Vote
 from coordlib.txn.gtid import with_evidence
 from coordlib.txn.orms import DatabaseName
 
@@ -126,6 +127,7 @@ class MariaDBBranch(AdapterBranch[MariaDBBranchOwner, Connection]):
         self._kind = kind
         self._is_detached = False  # only on MySQL: whether `detach` has left the connection to the application
         self._is_restored = False  # whether the session has its own timeouts again, and has released the lock
+        self._must_prepare: bool | None = None  # the result of `_check_and_run_xa_end`, once that has run
         self._session = session_of(connection)
         self._session.check_driver()
         self._watch_socket(self._session.descriptor)
@@ -225,6 +227,10 @@ class MariaDBBranch(AdapterBranch[MariaDBBranchOwner, Connection]):
 
     # -- the commit protocol
 
+    def secure_step(self, locks: Collection[RowLock]) -> Do:
+        # The server has no shared lock that lasts until the commit, so a branch that has written prepares.
+        return Do(lambda: not self._check_and_run_xa_end(is_two_phase=True, is_optional=True))
+
     def prepare(self) -> Vote:
         must_prepare = self._check_and_run_xa_end(is_two_phase=True)
         if not must_prepare:
@@ -266,16 +272,20 @@ class MariaDBBranch(AdapterBranch[MariaDBBranchOwner, Connection]):
 
     # -- the vote
 
-    def _check_and_run_xa_end(self, *, is_two_phase: bool) -> bool:
+    def _check_and_run_xa_end(self, *, is_two_phase: bool, is_optional: bool = False) -> bool:
         """
         Check that the branch can commit, insert its marker if it must be prepared, and run XA END.
 
         Return True if it must be prepared, which is the case if the commit has two phases and the branch has written.
+        With `is_optional`, a branch that is READ ONLY, and so has only changed temporary tables, need not be prepared.
+        A second call returns the same result.
 
         Raises:
             BranchFailed: The branch cannot commit, for example after a failed statement, and has been rolled back.
         """
         invariant(self.phase is Phase.ACTIVE, "cannot vote: branch is %s", self.phase)
+        if self._must_prepare is not None:
+            return self._must_prepare
         session = self._session
         name = self.resource.name
         problem = self._statements.problem()  # why the application's statements rule out a commit, or None
@@ -285,11 +295,17 @@ class MariaDBBranch(AdapterBranch[MariaDBBranchOwner, Connection]):
             try:
                 must_prepare = is_two_phase and self.has_written()
                 if must_prepare:
-                    self.resource.insert_marker(session, self.gtid, self.bqual)
+                    try:
+                        self.resource.insert_marker(session, self.gtid, self.bqual)
+                    except session.Error as exc:
+                        if not is_optional or code_of(exc) != error_codes.READ_ONLY_SESSION:
+                            raise
+                        must_prepare = False
                 session.execute(f"XA END {self._xid}")
                 # If the killer has already fired, a KILL is on its way, and could interrupt the prepare or the commit.
                 is_in_time = self._killer is None or self._killer.cancel()
                 if is_in_time:
+                    self._must_prepare = must_prepare
                     return must_prepare
                 problem = "the transaction has timed out"
             except self._session.Error as exc:

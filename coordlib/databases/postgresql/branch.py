@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -25,19 +25,22 @@ from coordlib.databases.postgresql.identity import (
     parse_lsn,
     parse_timeline,
 )
+from coordlib.databases.postgresql.lock_handover import AdvisoryAccess, claim_sql, wait_sql
 from coordlib.databases.postgresql.second_route import SecondRoute, locate_gen
 from coordlib.databases.postgresql.writes import TRANSACTION_NUMBER
-from coordlib.errors import ConfigError, HeuristicOutcome, UsageError, invariant
+from coordlib.errors import ConfigError, HeuristicOutcome, TransactionAborted, UsageError, invariant
 from coordlib.operations.parallel import Stages
 from coordlib.operations.pool import start_thread
+from coordlib.operations.request import Do
 from coordlib.sql.statements import Dialect, notifies, releases_advisory_lock
 from coordlib.system import is_readable
 from coordlib.txn.aborts import text_of_error
 from coordlib.txn.advisory import HELD_AT_VOTE, RELEASED_EARLY
-from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
+from coordlib.txn.branches import BranchFailed, Finish, LockAwareBranch, PreparedBranch, RowLock, Vote
 from coordlib.txn.gtid import postgresql_gid, text_of, with_evidence
 from coordlib.txn.orms import DatabaseName
 from coordlib.txn.refusals import RefusedConfigError
+from coordlib.txn.work import BranchContext
 
 __all__ = [
     "NOT_IN_PREREQUISITE_STATE",
@@ -53,6 +56,11 @@ T = TypeVar("T")
 _ACTIVE_SQL_TRANSACTION: Final = "25001"
 _INVALID_SAVEPOINT: Final = "3B001"
 NOT_IN_PREREQUISITE_STATE: Final = "55000"
+_QUERY_CANCELED: Final = "57014"
+
+_SNAPSHOT_LEVELS: Final = ("repeatable read", "serializable")
+_AWAITED_MAX: Final = 10_000  # beyond this size, `awaited_locks` is emptied, so that the waits are repeated
+_OUTSIDE_WAIT_MS: Final = 1000  # how long a wait for a claim occupies one of the resource's own connections at a time
 
 _TRANSACTION_TIMEOUT_VERSION: Final = 170000  # the first version with the setting transaction_timeout
 _TRANSACTION_TIMEOUT_MARGIN_MS: Final = 1000  # how much longer than the statement timeout that setting is made
@@ -114,6 +122,7 @@ class ServerSettings(NamedTuple):
     reveals_timeline: bool  # whether it allows the functions in `WAL_COLUMNS`
     is_behind_pooler: bool
     allows_prepared_statements: bool  # False behind a pooler, unless the application has asked for them
+    advisory_access: AdvisoryAccess
 
 
 class PostgreSQLBranchOwner(PooledResource[Any, "PostgreSQLBranch"]):
@@ -122,9 +131,15 @@ class PostgreSQLBranchOwner(PooledResource[Any, "PostgreSQLBranch"]):
 
     Attributes:
         second_route: The second route to the database, if the option `finish_via` is set.
+        awaited_locks: The grants whose earlier holders have finished in a database. They need no further wait, so one
+            holder's transactions do not wait for each other's commits.
     """
 
     second_route: SecondRoute | None
+    awaited_locks: set[tuple[DatabaseName, RowLock]]
+
+    @abstractmethod
+    def run_outside_branch(self, flow: Callable[[DriverConnection], Flow[T]]) -> T: ...
 
     @abstractmethod
     def run(self, flow: Flow[T]) -> T: ...
@@ -142,7 +157,7 @@ class PostgreSQLBranchOwner(PooledResource[Any, "PostgreSQLBranch"]):
     def finish_on_gen(self, connection: DriverConnection, gid: str, bqual: bytes, commit: bool) -> Flow[Finish]: ...
 
 
-class _Branch(BranchBase[PostgreSQLBranchOwner, Any]):
+class _Branch(BranchBase[PostgreSQLBranchOwner, Any], LockAwareBranch[Any]):
     """
     The logic shared by blocking and asynchronous PostgreSQL branches.
 
@@ -157,6 +172,8 @@ class _Branch(BranchBase[PostgreSQLBranchOwner, Any]):
     holder would miss those writes. With an ORM, `keep_advisory_locks` is called before each unlock, and holds the lock
     until the branch has finished. Without one, `_note_statement` notices the unlock, and the branch then refuses to
     commit if it has written.
+
+    Under one of the cluster's locks, the branch waits for claims and takes its own, as `lock_handover` describes.
 
     Args:
         give_back: Returns the connection to the resource's pool. None if the connection belongs to the application.
@@ -194,6 +211,11 @@ class _Branch(BranchBase[PostgreSQLBranchOwner, Any]):
         self._is_keeping_locks = False  # True from the first call of `keep_advisory_locks` onwards
         self._has_unlocked_early = False  # whether the application has released a lock that the branch does not keep
 
+        # The cluster's locks
+        self._advisory_access = AdvisoryAccess.UNUSABLE
+        self._shown_isolation = ""  # left by `_has_snapshot_gen` for the `_wait_gen` that follows it
+        self._has_written: bool | None = None  # known once the check before a one-phase commit has passed
+
     @property
     def is_connected(self) -> bool:
         return self._connection.status != TransactionStatus.UNKNOWN
@@ -206,6 +228,10 @@ class _Branch(BranchBase[PostgreSQLBranchOwner, Any]):
     @abstractmethod
     def _call_blocking(self, function: Callable[[], T]) -> T | Awaitable[T]:
         """Call a function that uses the resource's own blocking connections, and return what the flow must yield."""
+
+    @abstractmethod
+    def _step(self, flow: Callable[[], Flow[object]]) -> Do:
+        """Return a step that runs a flow on the branch's connection."""
 
     # -- the beginning
 
@@ -247,13 +273,29 @@ class _Branch(BranchBase[PostgreSQLBranchOwner, Any]):
                 connection.disable_prepared_statements()
             settings = self._set_local_sql(server)
             sql = f"{settings}; {first_sql}" if first_sql else settings
-            if continues:
-                rows = yield from connection.execute(sql)
-            else:
-                rows = yield from connection.begin(sql)
+            self._advisory_access = server.advisory_access
+            self.has_statements = continues or bool(first_sql)
+            context = self._remaining_s
+            locks = self._not_awaited(context.row_locks) if isinstance(context, BranchContext) else []
+            if locks:
+                # The wait is a query, so it would take the snapshot too early and rule out SET TRANSACTION. It
+                # therefore gets a transaction of its own, after which AND CHAIN begins one with the same options.
+                wait = wait_sql(locks, self._advisory_access, self._remaining_ms())
+                sql = f"{wait}; {sql}" if continues else f"{wait}; COMMIT AND CHAIN; {sql}"
+            try:
+                if continues:
+                    rows = yield from connection.execute(sql)
+                else:
+                    rows = yield from connection.begin(sql)
+            except connection.error_class as exc:
+                if locks and self._is_timeout(exc):
+                    yield from connection.rollback()
+                    raise self._wait_timeout_error(locks) from exc
+                raise
+            self._note_awaited(locks)
         except BaseException as error:
             self._cancel_timer()
-            if not isinstance(error, ConfigError):
+            if not isinstance(error, ConfigError | TransactionAborted):
                 connection.close()  # the transaction may have begun
             raise
         connection.observe(self._note_statement)
@@ -261,6 +303,7 @@ class _Branch(BranchBase[PostgreSQLBranchOwner, Any]):
 
     def _note_statement(self, sql: bytes) -> None:
         """Record whether a statement notifies, or releases an advisory lock that the branch does not keep."""
+        self.has_statements = True
         if notifies(sql):
             self.has_notified = True
         if not self._is_keeping_locks and releases_advisory_lock(sql, Dialect.POSTGRESQL):
@@ -286,6 +329,81 @@ class _Branch(BranchBase[PostgreSQLBranchOwner, Any]):
             transaction_timeout_ms = min(timeout_ms + _TRANSACTION_TIMEOUT_MARGIN_MS, _TIMEOUT_MAX_MS)
             settings += f"; SET LOCAL transaction_timeout = {transaction_timeout_ms}"
         return settings
+
+    # -- the cluster's locks
+
+    def wait_step(self, locks: Collection[RowLock]) -> Do | None:
+        pending = self._not_awaited(locks)
+        return self._step(partial(self._wait_gen, pending)) if pending else None
+
+    def secure_step(self, locks: Collection[RowLock]) -> Do:
+        return self._step(partial(self._secure_gen, locks))
+
+    def _not_awaited(self, locks: Collection[RowLock]) -> list[RowLock]:
+        if self._advisory_access is AdvisoryAccess.UNUSABLE:
+            return []
+        return [lock for lock in locks if (self.database, lock) not in self.resource.awaited_locks]
+
+    def _note_awaited(self, locks: Collection[RowLock]) -> None:
+        awaited = self.resource.awaited_locks
+        if len(awaited) > _AWAITED_MAX:
+            awaited.clear()
+        for lock in locks:
+            awaited.add((self.database, lock))
+
+    def _wait_gen(self, locks: list[RowLock]) -> Flow[None]:
+        """Wait for the claims on locks that were acquired after the branch had begun."""
+        connection = self._connection
+        isolation, self._shown_isolation = self._shown_isolation, ""
+        # The wait is a query, so it uses another connection if it would take the snapshot or rule out SET TRANSACTION.
+        # Behind a pooler, the second is the lesser evil, because the lock's waiters may be occupying the whole pool.
+        can_wait_here = connection.status == TransactionStatus.INTRANS and (
+            self.has_statements or self._is_behind_pooler
+        )
+        if can_wait_here and not isolation:
+            ((isolation,),) = yield from connection.execute("SHOW transaction_isolation")
+        if can_wait_here and isolation not in _SNAPSHOT_LEVELS:
+            try:
+                yield from connection.execute(wait_sql(locks, self._advisory_access, self._remaining_ms()))
+            except connection.error_class as exc:
+                if self._is_timeout(exc):
+                    raise self._wait_timeout_error(locks) from exc
+                raise
+        else:
+            wait = partial(self.resource.run_outside_branch, partial(self._wait_outside_gen, locks))
+            while not (yield self._call_blocking(wait)):
+                if self._remaining_s() <= 0:
+                    raise self._wait_timeout_error(locks)
+        self._note_awaited(locks)
+
+    def _wait_outside_gen(self, locks: list[RowLock], connection: DriverConnection) -> Flow[bool]:
+        """Wait briefly on one of the resource's own connections, and return False if a claim is still there."""
+        wait = wait_sql(locks, self._advisory_access, min(self._remaining_ms(), _OUTSIDE_WAIT_MS))
+        try:
+            yield from connection.execute(f"BEGIN; {wait}; COMMIT")
+        except connection.error_class as exc:
+            if sqlstate_of(exc) != _QUERY_CANCELED:
+                raise
+            yield from connection.execute("ROLLBACK")
+            return False
+        return True
+
+    def _is_timeout(self, error: Exception) -> bool:
+        return sqlstate_of(error) == _QUERY_CANCELED and self._remaining_s() <= 0
+
+    def _wait_timeout_error(self, locks: list[RowLock]) -> Exception:
+        context = self._remaining_s
+        assert isinstance(context, BranchContext)  # only a transaction has locks
+        name = locks[0].name.decode(errors="backslashreplace")
+        which = f"lock {name!r}" if len(locks) == 1 else f"lock {name!r} or of {len(locks) - 1} more"
+        return context.time_out(f"an earlier holder of {which} had not finished its commit in {self.resource.name!r}")
+
+    def _secure_gen(self, locks: Collection[RowLock]) -> Flow[bool]:
+        """Claim `locks`, in the message that checks the branch before its one-phase commit. Return True."""
+        if self._advisory_access is not AdvisoryAccess.UNUSABLE:
+            self._deferred_sql = self._prepend_deferred_sql(claim_sql(locks, self._advisory_access))
+        yield from self._check_for_one_phase_gen()
+        return True
 
     # -- the vote
 
@@ -373,7 +491,8 @@ class _Branch(BranchBase[PostgreSQLBranchOwner, Any]):
         if connection.status != TransactionStatus.INTRANS:
             return connection.reads_from_snapshot  # the server cannot be asked now
         ((level,),) = yield from connection.execute("SHOW transaction_isolation")
-        if level not in ("repeatable read", "serializable"):
+        self._shown_isolation = level
+        if level not in _SNAPSHOT_LEVELS:
             return False
         # Asking with a query would itself take the snapshot. Instead, set the DEFERRABLE mode to its current value.
         # That changes nothing, but the server refuses it once the transaction has a snapshot.
@@ -450,9 +569,16 @@ class _Branch(BranchBase[PostgreSQLBranchOwner, Any]):
 
     # -- committing and rolling back
 
+    def _check_for_one_phase_gen(self) -> Flow[bool]:
+        """Check the branch unless `_secure_gen` has done so, and return True if it has written."""
+        if self._has_written is None:
+            evidence = yield from self._find_writes_gen(counts_notify=False)
+            self._has_written = evidence is not None
+        return self._has_written
+
     def _commit_one_phase_gen(self) -> Flow[None]:
-        evidence = yield from self._find_writes_gen(counts_notify=False)
-        yield from self._commit_unprepared_gen(has_written=evidence is not None)
+        has_written = yield from self._check_for_one_phase_gen()
+        yield from self._commit_unprepared_gen(has_written=has_written)
 
     def _commit_unprepared_gen(self, *, has_written: bool) -> Flow[None]:
         try:
@@ -643,6 +769,9 @@ class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBranchOwner, Any]):
     def _call_blocking(self, function: Callable[[], T]) -> T:
         return function()
 
+    def _step(self, flow: Callable[[], Flow[object]]) -> Do:
+        return Do(lambda: self.resource.run(flow()))
+
 
 class AsyncPostgreSQLBranch(_Branch, LoopBranch):
     """A transaction branch on an asynchronous PostgreSQL connection."""
@@ -669,3 +798,6 @@ class AsyncPostgreSQLBranch(_Branch, LoopBranch):
     def _call_blocking(self, function: Callable[[], T]) -> Awaitable[T]:
         # The loop's own threads may all be waiting for the rows of this branch.
         return asyncio.wrap_future(start_thread(function, "coordlib-io"))
+
+    def _step(self, flow: Callable[[], Flow[object]]) -> Do:
+        return self._loop_step(lambda: arun(flow()))

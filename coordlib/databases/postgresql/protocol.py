@@ -45,6 +45,7 @@ from coordlib.databases.postgresql.identity import (
     is_stand_in,
     select_with_identity_gen,
 )
+from coordlib.databases.postgresql.lock_handover import ADVISORY_ACCESS_COLUMN, AdvisoryAccess
 from coordlib.databases.postgresql.second_route import SecondRoute, locate_gen
 from coordlib.databases.watchdog import watching
 from coordlib.errors import ConfigError, UsageError
@@ -87,7 +88,8 @@ Such an error has no SQLSTATE and no exception class of its own.
 _SELECT_SERVER_SETTINGS: Final = (
     "SELECT current_setting('server_version_num'), current_setting('fsync'), pg_is_in_recovery()::text, "
     f"current_database()::text, {POSTGRESQL_SHARD}, pg_backend_pid()::text, "
-    "(extract(epoch FROM current_setting('statement_timeout')::interval) * 1000)::int::text"
+    "(extract(epoch FROM current_setting('statement_timeout')::interval) * 1000)::int::text, "
+    f"{ADVISORY_ACCESS_COLUMN}"
 )
 # Three columns: a statement that switches to the role that owns the prepared transaction with the gid %s, a statement
 # that switches back, and the id of the server's process.
@@ -128,6 +130,7 @@ class PostgreSQLBase(PostgreSQLBranchOwner):
         self._settings_by_connection: WeakKeyDictionary[object, ServerSettings] = WeakKeyDictionary()
         self._wal_positions: deque[tuple[bytes, int]] = deque(maxlen=_WAL_POSITIONS_MAX)  # (bqual, LSN)
         self.second_route = None
+        self.awaited_locks = set()
 
     def finish_via(self, second: Self) -> None:
         self.second_route = SecondRoute(self, second)
@@ -231,7 +234,7 @@ class PostgreSQLBase(PostgreSQLBranchOwner):
         if (known := self._settings_by_connection.get(connection.driver)) is not None:
             return known
         identified = yield from select_with_identity_gen(connection, _SELECT_SERVER_SETTINGS)
-        version, fsync, is_standby, database, shard, backend_pid, statement_timeout_ms = identified.row
+        version, fsync, is_standby, database, shard, backend_pid, statement_timeout_ms, access = identified.row
         if int(version) < _VERSION_MIN:
             raise ConfigError(f"{self.name!r} is PostgreSQL {int(version) // 10000}: 13 or later is needed")
         if is_standby == "true":
@@ -254,6 +257,7 @@ class PostgreSQLBase(PostgreSQLBranchOwner):
             reveals_timeline=not is_stand_in(identified.timeline),
             is_behind_pooler=is_behind_pooler,
             allows_prepared_statements=not is_behind_pooler or self._keeps_prepared_statements,
+            advisory_access=AdvisoryAccess[access],
         )
         self._settings_by_connection[connection.driver] = server
         return server

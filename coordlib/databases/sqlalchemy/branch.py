@@ -12,7 +12,7 @@ which is called *flushing* the branch.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any, Final
@@ -30,7 +30,7 @@ from coordlib.operations.parallel import Stages
 from coordlib.operations.request import Do
 from coordlib.sql.statements import Impact, Statement
 from coordlib.txn.aborts import text_of_error
-from coordlib.txn.branches import Branch, BranchFailed, Vote
+from coordlib.txn.branches import Branch, BranchFailed, RowLock, Vote
 from coordlib.txn.orms import CurrentTransaction, DatabaseName
 
 # isort: split
@@ -149,6 +149,15 @@ class SQLAlchemyBranch(OrmBranch[EngineResource[Any]]):
     def has_failed(self) -> bool:
         return self.connection.failure is not None
 
+    def wait_step(self, locks: Collection[RowLock]) -> Do | None:
+        return Do(partial(self._wait, locks))
+
+    def _wait(self, locks: Collection[RowLock]) -> None:
+        with self.connection.lock():  # another thread or task may be running a statement, or beginning the branch
+            step = super().wait_step(locks)
+            if step is not None:
+                step.run()
+
     def prepare_stages(self) -> Stages | None:
         """Return `prepare` in stages that can overlap with other branches, or None if it must be called directly."""
         # Each stage may wait for only one reply, but rolling back an open session's work takes further round trips.
@@ -213,7 +222,13 @@ class AsyncSQLAlchemyBranch(LoopBranch, SQLAlchemyBranch):
         self._loop = asyncio.get_running_loop()
 
     def flush_step(self) -> Do | None:
-        return Do(partial(self._run_in_loop, self.aflush), self.aflush) if self.needs_flush else None
+        return self._loop_step(self.aflush) if self.needs_flush else None
+
+    def wait_step(self, locks: Collection[RowLock]) -> Do:
+        return self._loop_step(lambda: greenlet_spawn(self._wait, locks))
+
+    def secure_step(self, locks: Collection[RowLock]) -> Do:
+        return self._loop_step(lambda: greenlet_spawn(self._secure, locks))
 
     def commit(self) -> None:
         # A service that has joined another process's transaction returns its connection to the pool when it votes. Its
