@@ -143,7 +143,7 @@ class TransactionLocks:
         # timeout does not wait again.
         self._spent_timeouts: set[tuple[_Keys, float | None]] = set()
         for hold in context_holds():
-            if hold.is_open:
+            if hold.is_open and hold.acquisition.session.state is not SessionState.INHERITED:
                 work.row_locks.update(_row_locks_of(hold.acquisition))
 
     @property
@@ -538,7 +538,7 @@ def _row_locks_of(acquisition: Acquisition) -> dict[RowLock, None]:
     spec = acquisition.spec
     is_semaphore = spec.permits not in (1, SHARED)
     is_for_application = not spec.is_internal or spec.name.startswith(LOCK_PREFIX)  # an election
-    if is_semaphore or not is_for_application or acquisition.session.state is SessionState.INHERITED:
+    if is_semaphore or not is_for_application or not spec.protects_rows:
         return {}
     try:
         cluster = spec.node.cluster_uuid

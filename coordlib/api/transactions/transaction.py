@@ -140,9 +140,10 @@ class _TransactionBase:
         """
         Make the cluster check a lock atomically with the decision to commit, as `guard=` on a write does.
 
-        Locks that are held during a transaction are always checked, but a transaction that commits without a log entry
-        checks them only against the local clock. A guard forces the decision to be recorded in the log, so the lock
-        must be on the same shard as the transaction's maps, and every database must support two-phase commit.
+        Locks that are held in or around a transaction need no guard. Use one for a grant that another thread holds, or
+        if the lock's next holder reads PostgreSQL outside its own transactions, and so would not wait for a one-phase
+        commit. A guard forces the decision to be recorded in the log, so the lock must be on the same shard as the
+        transaction's maps, and every database must support two-phase commit.
 
         Raises:
             UsageError: Those conditions are not met, or another application began the transaction.

@@ -430,7 +430,7 @@ def test_the_lock_of_a_killed_holder_waits_for_recovery(has_committed: bool) -> 
 
 WORKLOADS: dict[str, list[type[Store]]] = {
     "maps": [],
-    "one phase": [Store],
+    "one store": [Store],
     "two phases": [Store, Store],
     "cannot prepare": [OnePhaseStore],
 }
@@ -464,8 +464,9 @@ def test_a_transaction_commits_only_while_its_locks_are_held(
     assert caught.value.reason == "lock-lost"
     assert {len(store.rows) for store in stores} == {1} if stores else payments["ada"] == 1
     assert not any(store.held for store in stores)
-    # Locks must also protect a one-phase commit, because some resources do not support two phases.
-    assert work != "one phase" or stores[0].log == ["one-phase", "rollback"]
+    # Only a prepared branch keeps its locks from passing on, but some resources do not support two phases.
+    assert work != "one store" or stores[0].log == ["prepare", "commit", "prepare", "rollback"]
+    assert work != "cannot prepare" or stores[0].log == ["one-phase", "rollback"]
 
 
 def test_the_commit_decision_detects_a_lost_lock_before_its_holder_does(monkeypatch: pytest.MonkeyPatch) -> None:

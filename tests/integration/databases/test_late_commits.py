@@ -285,7 +285,7 @@ def test_decorated_functions_are_covered(shop: Shop, postgres: Postgres, gate: G
 def test_readers_and_writers_wait_for_each_other(
     shop: Shop, postgres: Postgres, gate: Gate, sides: tuple[str, str]
 ) -> None:
-    first, second = (getattr(shop.cluster.rwlock("seat"), side) for side in sides)
+    first, second = (getattr(shop.cluster.rwlock("seat"), side)() for side in sides)
     with late_commit(shop, gate, "begin", first, SELL.format("first")):
         sell_second(shop, gate, "begin", second, SELL.format("second"))
     assert postgres.rows() == ["first"]
@@ -349,7 +349,7 @@ def test_a_slow_commit_does_not_delay_unrelated_holders(shop: Shop, postgres: Po
         other = postgres.stack.enter_context(coordlib.local())
         other_shop = Shop(other, postgres.register(other, postgres.make()))
     mine, theirs = {
-        "readers": (cluster.rwlock("seat").read, cluster.rwlock("seat").read),
+        "readers": (cluster.rwlock("seat").read(), cluster.rwlock("seat").read()),
         "permits": (cluster.semaphore("seat", 2), cluster.semaphore("seat", 2)),
         "another name": ("lock", cluster.lock("aisle")),
         "another cluster": ("lock", "lock"),
@@ -417,6 +417,7 @@ def test_a_role_that_alone_may_use_advisory_locks_is_covered(
 
 
 def host_till(shop: Shop) -> Any:
+    @shop.cluster.participant("till")
     class Till:
         def execute(self, statement: str) -> None:
             shop.execute(statement)
@@ -425,7 +426,7 @@ def host_till(shop: Shop) -> Any:
             with shop.cluster.lock("seat"):
                 shop.execute(statement)
 
-    shop.cluster.host("till", Till())
+    shop.cluster.host_services()
     return shop.cluster.service("till")
 
 
@@ -478,7 +479,8 @@ def test_on_mysql_the_lock_stays_taken_until_the_commit_has_finished(
     grants = []
 
     def take_over() -> None:
-        cluster.lock("seat").break_(force=True)
+        with suppress(coordlib.CommitTimeout):
+            cluster.lock("seat").break_(timeout=0.5)
         grants.append(cluster.lock("seat").acquire(blocking=False))
 
     def commit_late(branch: MariaDBBranch) -> None:
@@ -496,7 +498,7 @@ def test_on_mysql_only_a_write_under_a_lock_prepares(cluster: coordlib.Cluster, 
     app = Application(cluster, mysql_family, "")
     with cluster.transaction(timeout=60), cluster.lock("seat"):
         app.session().execute(text("SELECT * FROM item"))
-    with cluster.transaction(timeout=60), cluster.semaphore("pool", 2):
+    with cluster.transaction(timeout=60), cluster.semaphore("pool", 2), cluster.lock("file", protects_rows=False):
         save(app.session(), "a")
     assert cluster.stats()["transactions_here"]["counters"]["one_phase"] == 2
 
