@@ -15,7 +15,12 @@ __all__ = ["ReleaseTicket"]
 
 
 class ReleaseTicket(NamedTuple):
-    """A grant, and the members that must confirm a copy of its release. It is encoded as a flat CBOR array."""
+    """
+    A grant, and the members that must confirm a copy of its release. It is encoded as a CBOR array of its fields.
+
+    Version 0.7.0 has no part in `member.doubts`, and its tickets are flat arrays. Each version ignores the tickets of
+    the other, so a release waits for its commit unless the client and all members keep that module's invariant.
+    """
 
     acquisition: int  # the sequence of the command that acquired the lock
     token: int
@@ -24,14 +29,14 @@ class ReleaseTicket(NamedTuple):
     members: tuple[str, ...]
 
     def encode(self) -> bytes:
-        return cbor.encode((self.acquisition, self.token, self.term, self.members_version, *self.members))
+        return cbor.encode(tuple(self))
 
     @classmethod
     def decode(cls, data: bytes) -> ReleaseTicket | None:
         """Return the ticket in `data`, or None if it is malformed, which is as harmless as a lost message."""
         with suppress(cbor.CBORError):
             match cbor.decode_untrusted(data):
-                case [int(acquisition), int(token), int(term), int(members_version), *members]:
+                case [int(acquisition), int(token), int(term), int(members_version), list(members)]:
                     if all(type(name) is str for name in members):
                         return cls(acquisition, token, term, members_version, tuple(members))
         return None

@@ -218,6 +218,7 @@ class Request:
         "to",
         "view",
         "wake",
+        "was_in_doubt",
     )
 
     def __init__(
@@ -250,7 +251,8 @@ class Request:
         self.attempts = 0  # how often it has been sent
         self.is_queued = False  # it is waiting to be sent, or sent again
         self.sent_ms = 0  # when it was first sent
-        self.refusals = 0  # attempts that were answered with `Overloaded`
+        self.refusals = 0  # attempts that were answered with `Overloaded` or IN_DOUBT
+        self.was_in_doubt = False  # it has been answered with IN_DOUBT, which extends its deadline once
         self.resend_ms = 0  # when to send it again if there is no reply
 
     def give_up(self) -> CoordError:
@@ -478,11 +480,13 @@ def _wait_for_reply(driver: RequestDriver, request: Request, completion: threadi
         CoordError: The request failed, or its deadline passed while the node thread was stalled.
     """
     # Most requests complete during this first, short wait, which does not need to read the clock.
-    if not completion.acquire(timeout=GRACE_SECONDS):
+    timeout_seconds = GRACE_SECONDS
+    while not completion.acquire(timeout=timeout_seconds):
+        # The node thread may have extended the deadline in the meantime.
         left_seconds = (request.deadline_ms - driver.clock()) / 1000 + GRACE_SECONDS
-        timeout_seconds = min(max(0.0, left_seconds), threading.TIMEOUT_MAX)
-        if not completion.acquire(timeout=timeout_seconds):
+        if left_seconds <= 0:
             raise request.give_up()
+        timeout_seconds = min(left_seconds, threading.TIMEOUT_MAX)
     if request.error is not None:
         raise request.error
     return request.reply or b""

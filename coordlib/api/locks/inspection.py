@@ -20,7 +20,8 @@ from coordlib.errors import CommitTimeout, CoordError, DefiniteError, LockTimeou
 from coordlib.machine import commands
 from coordlib.machine.lock_replies import ContenderRow, LockObstacle, LockReport
 from coordlib.machine.locks import Locks
-from coordlib.operations.request import FOREVER_MS, OpGen, Pause, Request
+from coordlib.operations.request import FOREVER_MS, OpGen, Pause
+from coordlib.operations.special_requests import OptionalQuery
 from coordlib.wire.messages import RequestKind
 
 __all__ = [
@@ -125,7 +126,7 @@ def explain_gen(spec: LockSpec, error: LockTimeout) -> OpGen[None]:
     deadline_ms = node.clock() + EXPLAIN_TIMEOUT_MS
 
     def query_gen(body: bytes) -> OpGen[list[Any]]:
-        reply = yield Request(RequestKind.QUERY, body, deadline_ms)
+        reply = yield OptionalQuery(RequestKind.QUERY, body, deadline_ms)
         return commands.decode_reply(reply)
 
     try:

@@ -127,6 +127,12 @@ class Campaign(Acquisition):
         self._announcement = EphemeralKey(self._candidate.prefix, _ANNOUNCEMENT, value, guard)
         yield from self._announcement.write_gen()
 
+    def release_gen(self) -> OpGen[bool]:
+        """Remove the announcement ahead of the release, or watches would still show it if this process then died."""
+        self._retract(self._announcement)
+        self._announcement = None
+        return (yield from super().release_gen())
+
     def _unregister(self) -> None:
         """Remove the announcement. `Acquisition` calls this method when it gives up the lock or its request."""
         super()._unregister()

@@ -120,14 +120,16 @@ class DiskKernel(MemberKernel):
         self._reads_by_lease = reads_by_lease
         self._core_type = core_type
         if identity.cluster_uuid:
-            self._enter_cluster(recovered, snapshot)
+            self._enter_cluster(recovered, snapshot, has_restarted=True)
         else:
             self.log = Formation(self.peers, out, random_bytes, wants_bootstrap=wants_bootstrap)
             machine = self._make_machine((), self._disk_space.admit)
             check_known = partial(self.profiles.check_known, machine)
             self.group = self._make_group(self.log, machine, check_known=check_known, early_releases=None)
 
-    def _enter_cluster(self, recovered: RecoveredGroup | None, snapshot: Iterable[bytes]) -> None:
+    def _enter_cluster(
+        self, recovered: RecoveredGroup | None, snapshot: Iterable[bytes], *, has_restarted: bool
+    ) -> None:
         """Create the replicated log, the state machine and the group, once this member belongs to a cluster."""
         disks = self._own_disk.identity.disks
         # The state starts with the founding members, as (name, endpoint, disk id). Leave the endpoints empty, because
@@ -149,11 +151,12 @@ class DiskKernel(MemberKernel):
             core_type=self._core_type,
         )
         self.log = self.raft_log
+        has_seen_all_copies = not has_restarted and (self.node_id, self.disk_id) in disks
         self.group = self._make_group(
             self.log,
             machine,
             check_known=partial(self.profiles.check_known, machine),
-            early_releases=EarlyReleases(self._list_witnesses, self.raft_log.postpone_write),
+            early_releases=EarlyReleases(self._list_witnesses, self.raft_log.postpone_write, has_seen_all_copies),
         )
         self._consensus = self.raft_log.raft
         self._reconfiguration = Reconfiguration(
@@ -196,7 +199,7 @@ class DiskKernel(MemberKernel):
         self._now = now
         if identity.cluster_uuid and not self.is_formed:
             self.timers.remove(self.group.timers)  # the group that was built on `Formation` is replaced
-            self._enter_cluster(None, ())
+            self._enter_cluster(None, (), has_restarted=False)
         elif self.is_formed:
             # This raises `MemberRemoved` if the new member list excludes this member. The check comes after the write,
             # so that the member still knows of its removal at its next start.

@@ -6,21 +6,22 @@ release, and continues once all of them have confirmed it (CURP, Park and Ouster
 on only through the log.
 
 Invariant: a member keeps a copy that it has confirmed until it has applied the release or the end of the session. As a
-new leader, it serves no request until it has applied the release of every copy whose grant is still held.
+new leader, it serves no request until it has applied the release of every copy whose grant is still held. A
+restart loses the copies, which `doubts` makes up for.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
 from coordlib.errors import CoordError, SessionExpired
 from coordlib.machine import commands
-from coordlib.machine.commands import Query, StaleRequest
+from coordlib.machine.commands import StaleRequest
 from coordlib.machine.locks import Locks
 from coordlib.machine.machine import Machine
 from coordlib.machine.members import MemberRegistry
-from coordlib.machine.transactions import Transactions
+from coordlib.node.member.observed_locks import observed_by_query
 from coordlib.node.ordered_log import OrderedLog
 from coordlib.node.release_tickets import ReleaseTicket
 from coordlib.wire.messages import WireRequest
@@ -38,10 +39,12 @@ class EarlyReleases(NamedTuple):
     Attributes:
         list_members: Returns the names of all members if the leader may issue tickets now, and otherwise nothing.
         postpone_write: Allows the log to put off writing the entry with this index, given the current time.
+        has_seen_all_copies: True if this member has been running since it founded the cluster.
     """
 
     list_members: Callable[[], tuple[str, ...]]
     postpone_write: Callable[[int, int], None]
+    has_seen_all_copies: bool
 
 
 class Witness:
@@ -145,25 +148,5 @@ class Witness:
             declared, args = commands.decode_query(query, self._machine.limits)
         except CoordError:
             return 0  # its reply will be that error
-        covered = [
-            index for index, names in self.accepted.items() if any(_covers(declared, args, name) for name in names)
-        ]
+        covered = [index for index, names in self.accepted.items() if any(observed_by_query(declared, args, names))]
         return max(covered, default=0)
-
-
-def _covers(query: Query[...], args: Sequence[Any], lock: bytes) -> bool:
-    """Return True if the reply to a query can depend on whether `lock` is held."""
-    if query is Transactions.read and any(list(part) == [Locks.is_free.number, lock] for part in args[0]):
-        return True
-    if query in (Transactions.read, Transactions.changes) and args[-1] is not None:
-        number, *embedded_args = args[-1]
-        return _covers(commands.QUERIES[number], embedded_args, lock)
-    if query in (Locks.acquisition, Locks.info, Locks.contenders):
-        return bool(lock == args[0])
-    if query is Locks.obstacle:
-        return lock in args[0]
-    if query is Locks.listing:
-        return args[0] is None or lock > args[0]
-    if query is Locks.contended:
-        return lock.startswith(args[0])
-    return query.kind is Locks and query is not Locks.pinning

@@ -6,9 +6,10 @@ They let a later operation see the released grant, or tell a holder that it stil
 
 from __future__ import annotations
 
-from tests.mutants.mutant import Edit, Mutant, Seeds, scenario
+from tests.mutants.mutant import Edit, Mutant, Seeds, scenario, unit_test
 
 WITNESS = "coordlib.node.member.witness:Witness"
+DOUBTS = "coordlib.node.member.doubts:Doubts"
 SERVICE = "coordlib.node.member.requests:RequestService"
 
 MUTANTS = (
@@ -86,6 +87,27 @@ MUTANTS = (
                 "coordlib.node.member.disk_kernel:DiskKernel._list_witnesses", "if is_changing", "if _mutant_hit(False)"
             )
         ],
+    ),
+    Mutant(
+        "restarted-leader-doubts-nothing",
+        "a released lock looks held after all members have restarted",
+        Seeds(1),
+        [Edit(f"{DOUBTS}.begin_term", "self.sessions.add(grant.session)", "_mutant_hit()")],
+    ),
+    Mutant(
+        "session-reports-before-its-release-is-committed",
+        "a released lock looks held if its holder reconnects to the restarted members and then dies",
+        scenario("releases-the-holder-reconnects-and-dies"),
+        [Edit("coordlib.node.client.kernel:ClientKernel._introduce", "session_id = 0", "_mutant_hit()")],
+    ),
+    Mutant(
+        "delayed-keep-alive-counts-as-a-report",
+        "a keep-alive from before a release makes a restarted leader show the grant",
+        unit_test(
+            "node/member/test_doubts.py",
+            "test_a_keep_alive_is_a_report_only_if_it_is_from_this_term_and_no_release_is_uncommitted",
+        ),
+        [Edit(f"{DOUBTS}.take_keep_alive", "not may_predate_term", "_mutant_hit()")],
     ),
     Mutant(
         "release-is-not-resent-after-it-has-returned",

@@ -12,16 +12,20 @@ from collections.abc import Callable
 from itertools import product
 from typing import Final
 
+from coordlib.api.base import ask_gen
 from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.inspection import info_gen
 from coordlib.api.locks.spec import lock_spec
 from coordlib.api.maps.base import _MapBase
 from coordlib.errors import LockTimeout
+from coordlib.machine.lock_replies import LockRow
+from coordlib.machine.locks import Locks
 from coordlib.operations.request import OpGen
 from coordlib.testing.simulation.client_process import ClientProcess, RunningOperation
 from coordlib.testing.simulation.faults.injector import FaultInjector
 from coordlib.testing.simulation.faults.kinds import Fault
 from coordlib.testing.simulation.world import World
+from coordlib.wire.messages import RequestKind
 from tests.simulation.checks.releases import Release, ReleaseChecker
 from tests.simulation.locks import attempt_gen
 
@@ -32,6 +36,7 @@ WAIT_MS_MAX: Final = 4000  # for each step of a round; no operation has to succe
 PAUSE_MS: Final = 300
 DOWNTIME_MS: Final = 100
 SILENT_HOLDER_SHARE: Final = 0.7  # of the rounds in which the holder cannot resend its release
+EXPIRY_SHARE: Final = 0.5  # of the rounds in which the holder is given time to lose its session
 AFTER_RELEASE: Final = ("", "", "kill_leader", "kill_leader", "hand_over_leader", "kill", "kill_all", "kill_all")
 """The kinds of fault that may follow a release, or "" for none."""
 
@@ -78,7 +83,7 @@ class ReleaseFaults:
             return
         world.run(self._chance.randint(1, 50))
         self._prevent_commit(holder)
-        release = self._checker.begin(world, grant.session.session_id, grant.token)
+        release = self._checker.begin(grant.session.session_id, grant.token)
         operation = holder.start_operation(grant.release_gen())
         request = operation.request
         assert request is not None
@@ -91,8 +96,12 @@ class ReleaseFaults:
         kind = self._chance.choice(AFTER_RELEASE)
         if kind and release.is_early:
             self._injector.apply(Fault(world.now, kind, self._chance.randrange(1 << 30), DOWNTIME_MS, 0.5))
-        probes = self._chance.sample((_read_gen, _write_gen, _try_lock_gen), 3)
-        self._await(*[prober.start_operation(self._judge_gen(probe, prober, grant, release)) for probe in probes])
+        probes = self._chance.sample(_PROBES, len(_PROBES))
+        probing = [prober.start_operation(self._judge_gen(probe, prober, grant, release)) for probe in probes]
+        self._await(*probing)
+        if self._chance.random() < EXPIRY_SHARE:
+            # A leader that has forgotten the release answers only once the silent holder's session has expired.
+            world.run(holder.timing.session_ttl_ms, lambda: all(operation.is_done for operation in probing))
 
     def _prevent_commit(self, holder: ClientProcess) -> None:
         """Block some of the messages that the next release needs in order to be committed or confirmed."""
@@ -116,11 +125,10 @@ class ReleaseFaults:
 
     def _judge_gen(self, probe: _Probe, prober: ClientProcess, grant: Acquisition, release: Release) -> OpGen[None]:
         world = self._world
-        began_ms = world.now
         has_seen_grant = yield from probe(prober, grant)
-        may_be_stale = probe is _read_gen and not world.are_clocks_bounded
+        may_be_stale = probe in (_read_gen, _list_gen) and not world.are_clocks_bounded
         if has_seen_grant:
-            self._checker.saw_grant(release, f"{probe.__name__} of {prober.name}", began_ms, may_be_stale=may_be_stale)
+            self._checker.saw_grant(release, f"{probe.__name__} of {prober.name}", may_be_stale=may_be_stale)
 
     def _await(self, *operations: RunningOperation) -> None:
         self._world.run(WAIT_MS_MAX, lambda: all(operation.is_done for operation in operations))
@@ -132,6 +140,11 @@ class ReleaseFaults:
 def _read_gen(process: ClientProcess, grant: Acquisition) -> OpGen[bool]:
     info = yield from info_gen(lock_spec(process, grant.name))
     return info.token == grant.token
+
+
+def _list_gen(process: ClientProcess, grant: Acquisition) -> OpGen[bool]:
+    rows, _is_more = yield from ask_gen(process, RequestKind.QUERY, Locks.listing.encode())
+    return any(LockRow(*row).token == grant.token for row in rows)
 
 
 def _write_gen(process: ClientProcess, grant: Acquisition) -> OpGen[bool]:
@@ -146,3 +159,6 @@ def _try_lock_gen(process: ClientProcess, grant: Acquisition) -> OpGen[bool]:
         return True  # no other process asks for this lock
     own_grant.abandon()
     return False
+
+
+_PROBES: Final = (_read_gen, _list_gen, _write_gen, _try_lock_gen)

@@ -59,7 +59,8 @@ SOMETIMES: dict[str, str] = {
     "release_returned_early": "the release of a lock returned before its commit",
     "query_waited_for_release": "a leader held a query back until a release that had returned was applied",
     "release_recovered_by_new_leader": "a new leader appended a release of which it had only a copy",
-    "forgotten_release_seen": "a released lock looked held, because the new leader had restarted since the release",
+    "forgotten_release_resent": "a holder resent its release to a new leader that doubted the grant",
+    "forgotten_release_ended_with_session": "a release had returned, but the grant ended only with its session",
     **{f"minority_{kind}": f"applications kept working despite {kind} in a minority" for kind in MINORITY_KINDS},
     **{
         during_snapshot(number): f"{command.name} was applied while a snapshot was being taken"

@@ -39,7 +39,7 @@ def put(value: bytes = b"v") -> bytes:
 class Leader:
     """A single-member consensus group that commits and applies its log only when the test tells it to."""
 
-    def __init__(self, tuning: Tuning = DEFAULTS, limits: Limits | None = None) -> None:
+    def __init__(self, tuning: Tuning = DEFAULTS, limits: Limits | None = None, *, has_restarted: bool = False) -> None:
         self.now = 1000
         self.log = ScriptedLog()
         self.machine = Machine(limits)
@@ -51,7 +51,7 @@ class Leader:
             check_known=lambda command: None,
             admit_growth=lambda growth_bytes: None,
             answer_operator=lambda request, now: b"",
-            early_releases=EarlyReleases(lambda: self.witnesses, lambda index, now: None),
+            early_releases=EarlyReleases(lambda: self.witnesses, lambda index, now: None, not has_restarted),
         )
         self.group = ConsensusGroup(
             self.log, self.machine, MemoryEvents(), membership, TIMING, tuning, self.scheduler, self.callbacks, self.now

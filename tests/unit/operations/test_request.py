@@ -108,6 +108,22 @@ def join(waiting: SimpleQueue[Request], deadline_ms: int) -> OpGen[str]:
     return "answered"
 
 
+def test_a_thread_keeps_waiting_when_the_node_extends_its_deadline(node: ScriptedNode) -> None:
+    request = Request(RequestKind.QUERY, b"", deadline_ms=0)
+
+    def extend_and_then_answer() -> int:
+        if request.deadline_ms:
+            node.answer(b"late")
+        request.deadline_ms = 1
+        return 0
+
+    def operation() -> OpGen[bytes]:
+        return (yield request)
+
+    node.clock = extend_and_then_answer
+    assert run(node, operation()) == b"late"
+
+
 def test_a_thread_can_wait_for_the_request_of_another_caller(node: ScriptedNode) -> None:
     waiting: SimpleQueue[Request] = SimpleQueue()
     results: list[str] = []

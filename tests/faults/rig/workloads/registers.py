@@ -30,7 +30,6 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from time import monotonic_ns
 from typing import Any, Final, TypeVar
 
@@ -224,11 +223,9 @@ class _Locks(_Worker):
             # A lost lock may remain held until the cluster expires the session, so the outcome of releasing it is
             # unknown.
             with suppress(coordlib.LockLost):
-                if self.rng.random() < 0.5:
-                    lock.release()  # not recorded, so the checker treats the grant as having expired
-                else:
-                    given, release = {"token": int(grant.token)}, partial(lock.release, wait=True)
-                    self.record("release", f"lock/{name}", given, release, lambda _: {"ok": True})
+                self.record(
+                    "release", f"lock/{name}", {"token": int(grant.token)}, lock.release, lambda _: {"ok": True}
+                )
 
     def _acquire(self, lock: coordlib.Lock, timeout: float) -> coordlib.Grant | None:
         """

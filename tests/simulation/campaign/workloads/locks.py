@@ -86,8 +86,6 @@ class Locks(Service):
         self._accepted: defaultdict[str, int] = defaultdict(int)
         self._withdrawals: list[Request] = []
         self._releases: dict[int, Release] = {}  # those that the cluster has confirmed, by token
-        # For each early release, the time at which it returned. `judge` adds these to the history.
-        self._early_returns: list[tuple[Task, Release, int]] = []
 
     @property
     def _release_checker(self) -> ReleaseChecker:
@@ -310,7 +308,7 @@ class Locks(Service):
         def ended(task: Task) -> None:
             if task.outcome is Outcome.DONE:
                 if release is not None:
-                    self._release_checker.saw_grant(release, task, task.began_ms)
+                    self._release_checker.saw_grant(release, task)
                 if task.result is not False:  # False means that a compare-and-set failed and wrote nothing
                     if token < floor:
                         before = f"{floor} was accepted before it began"
@@ -353,7 +351,7 @@ class Locks(Service):
     def _release(self, hold: Hold, stream: RandomStream) -> None:
         env, worker = self.env, hold.worker
         name, token = hold.grant.name, hold.grant.token
-        release = self._release_checker.begin(env.world, hold.grant.session.session_id, token)
+        release = self._release_checker.begin(hold.grant.session.session_id, token)
 
         def ended(task: Task) -> None:
             self._holds_by_worker.get(worker, {}).pop(hold, None)
@@ -365,9 +363,7 @@ class Locks(Service):
                 if task.result:
                     self._release_checker.confirm(release)
                     self._releases[token] = release
-                if release.is_early:
-                    self._early_returns.append((task, release, env.time_ns()))
-                elif task.result or hold.grant.session.state < SessionState.LOST:
+                if task.result or hold.grant.session.state < SessionState.LOST:
                     task.record_result({"ok": task.result})
                 else:
                     # The holder considers its session lost, but the cluster may still count the lock as held.
@@ -422,7 +418,7 @@ class Locks(Service):
                 return
             if info.token in released:
                 may_be_stale = not env.are_reads_current
-                self._release_checker.saw_grant(released[info.token], task, task.began_ms, may_be_stale=may_be_stale)
+                self._release_checker.saw_grant(released[info.token], task, may_be_stale=may_be_stale)
             if info.token not in self._tokens and info.token <= floor:
                 env.marks.hit("lock_held_by_an_unknown_acquire")
 
@@ -468,13 +464,6 @@ class Locks(Service):
             self._check_guarded_value("the final read", name, token, self._accepted[name])
         for name in self._names.all:
             yield from self._check_free(worker, client, name)
-
-    def judge(self) -> None:
-        """Complete the early releases in the history. A forgotten one lasts until the log has ended its grant."""
-        for task, release, return_ns in self._early_returns:
-            assert release.ended_ms is not None  # `read_back` has acquired every lock
-            ended_ns = (release.ended_ms + 1) * 1_000_000
-            self.env.history.ok(task.token, {"ok": True}, ended_ns if release.is_forgotten else return_ns)
 
     def _check_free(self, worker: Worker, client: str, name: str) -> OpGen[None]:
         """Check that the lock can be acquired once the sessions of dead processes have expired."""

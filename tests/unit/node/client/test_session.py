@@ -23,7 +23,7 @@ from coordlib.machine.locks import Locks
 from coordlib.machine.sessions import Sessions
 from coordlib.node.client import session as module
 from coordlib.operations.request import FOREVER_MS, Request, SessionState, SessionView
-from coordlib.operations.special_requests import Expiry, OrderedQuery, Withdrawal
+from coordlib.operations.special_requests import Expiry, OptionalQuery, OrderedQuery, Withdrawal
 from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, NOTICE_ID, Reply, ReplyStatus, RequestKind, WireRequest
 from tests.support.harnesses.session import DEFAULTS, TIMING, Client, ok, put_command, ready_client
 
@@ -653,3 +653,40 @@ def test_an_expiry_is_dropped_when_it_has_nothing_to_undo_or_its_session_closes(
     assert len(client.session._expiries) == 1
     client.session.close(client.now, client.now + 100)
     assert not client.session._expiries
+
+
+def doubt(client: Client, request: WireRequest, holder_ttl_ms: int = 2000) -> None:
+    client.answer(request, ReplyStatus.IN_DOUBT, holder_ttl_ms.to_bytes(8))
+
+
+@pytest.mark.parametrize(("kind", "waited_ms"), [(Request, 1500), (OptionalQuery, 500)])
+def test_a_doubt_extends_a_deadline_once_by_the_holders_ttl(
+    client: Client, kind: type[Request], waited_ms: int
+) -> None:
+    began_ms = client.now
+    query = kind(RequestKind.QUERY, b"", began_ms + 500)
+    client.session.submit(query, client.now)
+    sent = client.flush()
+    while query.error is None:
+        (attempt,) = sent
+        doubt(client, attempt, holder_ttl_ms=1000)
+        sent = client.tick(module.IN_DOUBT_RESEND_MS)
+    assert client.now - began_ms == waited_ms
+
+
+def test_a_command_in_doubt_frees_its_sequence_for_the_commands_behind_it(client: Client) -> None:
+    command = client.call()
+    (first,) = client.flush()
+    doubt(client, first)
+    (second,) = client.tick(module.IN_DOUBT_RESEND_MS)
+    assert second.sequence == second.acknowledged == first.sequence + 1
+    client.answer(second, body=ok())
+    assert command.reply == ok()
+
+
+def test_a_command_in_doubt_keeps_its_sequence_if_an_attempt_may_still_arrive(client: Client) -> None:
+    client.call()
+    (first,) = client.flush()
+    (second,) = client.lead("n2")
+    doubt(client, second)
+    assert client.tick(module.IN_DOUBT_RESEND_MS) == [first]

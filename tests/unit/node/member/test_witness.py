@@ -197,11 +197,18 @@ def test_a_follower_confirms_only_a_current_ticket_for_the_oldest_unanswered_com
     assert not member.confirms(ticket._replace(term=ticket.term - 1))
     assert not member.confirms(ticket._replace(members_version=7))
     assert not member.confirms(ticket, acknowledged=RELEASE - 1)
-    for body in (b"", b"\xff", cbor.encode([1, 2]), cbor.encode([*ticket[:4], 5])):
+    for body in (b"", b"\xff", cbor.encode([1, 2]), cbor.encode([*ticket[:4], [5]])):
         assert not member.confirms(ticket, body=body)
     assert member.confirms(ticket)
     member.log.leader = ""
     assert not member.confirms(ticket)
+
+
+def test_no_member_confirms_a_ticket_of_the_previous_version() -> None:
+    """Its client would report to a restarted member although the release is not committed."""
+    member = Member()
+    ticket = member.follow()
+    assert not member.confirms(ticket, body=cbor.encode([*ticket[:4], *ticket.members]))
 
 
 def test_a_full_follower_confirms_nothing_and_drops_no_copy_of_a_session_that_it_has_yet_to_see() -> None:
