@@ -10,9 +10,10 @@ import re
 from typing import Final
 
 from coordlib.sql.lexer import Dialect
+from coordlib.sql.statements import read_savepoint
 from coordlib.sql.vocabulary import QUERY_STARTS, ROW_CHANGES
 
-__all__ = ["ISOLATION_QUERIES", "SNAPSHOT_LEVELS", "first_word", "reads_snapshot", "takes_snapshot"]
+__all__ = ["ISOLATION_QUERIES", "SNAPSHOT_LEVELS", "ends_transaction", "first_word", "reads_snapshot", "takes_snapshot"]
 
 ISOLATION_QUERIES: Final = {
     Dialect.POSTGRESQL: "SHOW transaction_isolation",
@@ -31,6 +32,7 @@ _BEFORE_SNAPSHOT: Final = frozenset(
     {"begin", "start", "set", "reset", "show", "lock", "savepoint", "release", "rollback", "listen", "notify"}
 )
 _FROM_TABLE: Final = re.compile(r"\bfrom\s+(?!\(\s*values\b|dual\b)")
+_SERVER_STATE: Final = re.compile(r"\b(?:variables|status|warnings)\b", re.IGNORECASE)
 _LOCKING: Final = re.compile(r"\b(?:for\s+update|for\s+share|in\s+share\s+mode)\b")
 
 
@@ -40,12 +42,21 @@ def first_word(text: str) -> str:
     return match[1].lower() if match else ""
 
 
+def ends_transaction(text: str, word: str, dialect: Dialect) -> bool:
+    """Return True if the statement commits or rolls back the whole transaction. `word` is its `first_word`."""
+    if word == "rollback":
+        return read_savepoint(text, dialect) is None
+    return word in ("commit", "end", "abort")
+
+
 def takes_snapshot(text: str, word: str, dialect: Dialect) -> bool:
-    """Return True if the statement takes a snapshot, unless there is one already. `word` is its `first_word`."""
+    """Return True if the statement takes a snapshot, unless there is one already."""
     if dialect is Dialect.POSTGRESQL:
         return word not in _BEFORE_SNAPSHOT
     if dialect is Dialect.MARIADB and word == "start":
         return "snapshot" in text.lower()  # START TRANSACTION WITH CONSISTENT SNAPSHOT
+    if dialect is Dialect.MARIADB and word in ("describe", "desc", "show"):
+        return _SERVER_STATE.search(text) is None  # MySQL keeps its catalogue in InnoDB
     return reads_snapshot(text, word, dialect)
 
 

@@ -40,6 +40,8 @@ QUICK_MODULES = (
     "integration/cli/test_tx.py",
     "integration/databases/test_django.py",
     "integration/databases/test_django_row_locks.py",
+    "integration/databases/test_lock_rule_django.py",
+    "integration/databases/test_lock_rule_sqlalchemy.py",
     "integration/databases/test_partial_rollbacks.py",
     "integration/databases/test_postgresql.py",
     "integration/databases/test_shared_sessions.py",

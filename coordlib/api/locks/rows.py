@@ -28,15 +28,49 @@ from coordlib.api.locks.grants import GrantState
 from coordlib.api.owners import Owner, current_owner, has_finished
 from coordlib.errors import UsageError
 from coordlib.sql.lexer import Dialect
-from coordlib.sql.snapshots import ISOLATION_QUERIES, SNAPSHOT_LEVELS, reads_snapshot, takes_snapshot
+from coordlib.sql.snapshots import (
+    ISOLATION_QUERIES,
+    SNAPSHOT_LEVELS,
+    ends_transaction,
+    first_word,
+    reads_snapshot,
+    takes_snapshot,
+)
 from coordlib.sql.statements import Impact, describe, read_savepoint
 from coordlib.sql.vocabulary import ROW_CHANGES
 
-__all__ = ["WatchedStatements", "WatchedTransaction", "explain_early_release", "open_writers"]
+__all__ = [
+    "UNSEEN",
+    "Snapshot",
+    "WatchedStatements",
+    "WatchedTransaction",
+    "explain_early_release",
+    "open_writers",
+    "snapshot_after",
+]
 
 QUOTED_LENGTH_MAX: Final = 160
+ENDING_LENGTH_MAX: Final = 40  # a longer statement is not examined for being a COMMIT or ROLLBACK outside locks
+
+type Snapshot = tuple[int, str]
+"""When a transaction took its snapshot, from `moments`, and with which statement, if its isolation level has one."""
+
+UNSEEN: Final[Snapshot] = (-1, "")
+"""The snapshot that a transaction is assumed to have if it began before coordlib watched its ORM."""
 
 _writers: Final[WeakKeyDictionary[Acquisition, WeakSet[WatchedTransaction]]] = WeakKeyDictionary()
+
+
+def snapshot_after(snapshot: Snapshot | None, text: str, dialect: Dialect) -> Snapshot | None:
+    """Return a transaction's snapshot after a statement. Until it meets a lock, nothing else is kept about it."""
+    if snapshot is not None and len(text) > ENDING_LENGTH_MAX:
+        return snapshot
+    word = first_word(text)
+    if ends_transaction(text, word, dialect):
+        return None
+    if snapshot is None and takes_snapshot(text, word, dialect):
+        return next(moments), text
+    return snapshot
 
 
 def explain_early_release(acquisition: Acquisition) -> str:
@@ -66,6 +100,7 @@ class WatchedTransaction(ABC):
     """
 
     refusal = ""
+    _example = ""  # the text of one of the writes
 
     def __init__(self) -> None:
         self._written: dict[Acquisition, Owner] = {}  # with the thread or task that wrote first
@@ -79,6 +114,10 @@ class WatchedTransaction(ABC):
         """Name the transaction, in words that can follow "before"."""
 
     @abstractmethod
+    def quote(self, text: str) -> str:
+        """Describe a write or a read."""
+
+    @abstractmethod
     def remedy(self, name: str) -> str:
         """Show how to use the lock `name` correctly."""
 
@@ -90,10 +129,12 @@ class WatchedTransaction(ABC):
         """Like `would_commit`, but safe while another thread uses the transaction. It may err towards True."""
         return lock in self._written and self.would_commit(lock)
 
-    def note_write(self, locks: Sequence[Acquisition]) -> None:
+    def note_write(self, locks: Sequence[Acquisition], text: str) -> None:
+        """Record a write under `locks`. An error message will `quote` the `text`."""
         for lock in locks:
             if lock not in self._written:
                 self._written[lock] = current_owner()
+                self._example = text
                 _writers.setdefault(lock, WeakSet()).add(self)
 
     def note_release(self, lock: Acquisition) -> str:
@@ -124,10 +165,10 @@ class WatchedTransaction(ABC):
 
     def _describe_early_release(self, lock: Acquisition) -> str:
         return (
-            f"lock {lock.name!r} was released before {self.describe()} had committed the changes made under it. The "
-            f"next holder could overwrite them, so that transaction can only roll back. {self.remedy(lock.name)}. Or "
-            "use cluster.transaction() with a registered database, which keeps its locks until it has committed. If "
-            "this lock protects no rows, create it with protects_rows=False"
+            f"lock {lock.name!r} was released before {self.describe()} had committed the changes made under it, such "
+            f"as {self.quote(self._example)}. The next holder could overwrite them, so that transaction can "
+            f"only roll back. {self.remedy(lock.name)}. Or use cluster.transaction() with a registered database, which "
+            "keeps its locks until it has committed. If this lock protects no rows, create it with protects_rows=False"
         )
 
 
@@ -143,25 +184,17 @@ def _runs_in_background(writer: Owner, lock: Acquisition) -> bool:
 
 
 class WatchedStatements(WatchedTransaction):
-    """
-    A transaction on one connection, which is judged by the text of its statements.
+    """A transaction on one connection, which is judged by the text of its statements."""
 
-    Args:
-        began_unseen: Whether it began before coordlib watched the ORM, so that it may already have a snapshot.
-    """
-
-    _first_read = ""  # the statement that took the snapshot, if the isolation level has one
-    _snapshot_moment: int | None = None
     _isolation: object = None  # asked of the server, and only if it matters
 
-    def __init__(self, dialect: Dialect, *, began_unseen: bool = False) -> None:
+    def __init__(self, dialect: Dialect, snapshot: Snapshot | None) -> None:
         super().__init__()
         self._dialect = dialect
+        self._snapshot = snapshot
         self._read_under: dict[Acquisition, bool] = {}  # True if a read has used a snapshot from before that lock
         # The locks that had writes when each savepoint was set. A savepoint from before the first write is left out.
         self._savepoints: dict[str, set[Acquisition]] = {}
-        if began_unseen and dialect in ISOLATION_QUERIES:
-            self._snapshot_moment = -1
 
     @property
     def used_locks(self) -> Container[Acquisition]:
@@ -169,10 +202,10 @@ class WatchedStatements(WatchedTransaction):
         return self._read_under
 
     def is_ended_by(self, text: str, word: str) -> bool:
-        """Return True if the statement commits or rolls back the whole transaction, which its ORM does not notice."""
-        if word == "rollback":
-            return read_savepoint(text, self._dialect) is None
-        return word in ("commit", "end", "abort")
+        """Return True for a COMMIT or ROLLBACK, which the ORM does not notice. This may raise like `check_commit`."""
+        if word in ("commit", "end"):
+            self.check_commit()
+        return ends_transaction(text, word, self._dialect)
 
     def note_statement(
         self, text: str, word: str, locks: Sequence[Acquisition], ask: Callable[[str], Sequence[object]]
@@ -184,22 +217,23 @@ class WatchedStatements(WatchedTransaction):
             word: The `first_word` of the text.
             ask: Runs a query in this transaction, and returns its row.
         """
-        if self._snapshot_moment is None and takes_snapshot(text, word, self._dialect):
-            self._snapshot_moment = next(moments)
-            self._first_read = text
-        if word in ("savepoint", "rollback"):
+        if self._snapshot is None:
+            self._snapshot = snapshot_after(None, text, self._dialect)
+        if word in ("savepoint", "release", "rollback"):
             if self._written or self._savepoints:
                 self._note_savepoint(text)
             return
         if not locks:
             return
+        if locks[-1] not in self._read_under:  # a transaction that never ends must not collect every lock
+            self._read_under = {lock: old for lock, old in self._read_under.items() if lock.holds}
         for lock in locks:
-            is_newer = self._snapshot_moment is not None and lock.granted_moment > self._snapshot_moment
+            is_newer = self._snapshot is not None and lock.granted_moment > self._snapshot[0]
             if not self._read_under.get(lock):
                 self._read_under[lock] = is_newer and reads_snapshot(text, word, self._dialect)
         if word in ROW_CHANGES or self._is_write(text):
             self.refuse_stale_write(locks, ask)
-            self.note_write(locks)
+            self.note_write(locks, text)
 
     def _is_write(self, text: str) -> bool:
         """Return True for a write or a bare call of an unknown function, but not if that is applied to a table."""
@@ -211,6 +245,8 @@ class WatchedStatements(WatchedTransaction):
         match read_savepoint(text, self._dialect):
             case ("savepoint", name):
                 self._savepoints[name] = set(self._written)
+            case ("release", name):
+                self._savepoints.pop(name, None)
             case ("rollback", name):
                 earlier = self._savepoints.get(name, ())
                 self._written = {lock: writer for lock, writer in self._written.items() if lock in earlier}
@@ -218,14 +254,14 @@ class WatchedStatements(WatchedTransaction):
     def refuse_stale_write(self, locks: Sequence[Acquisition], ask: Callable[[str], Sequence[object]]) -> None:
         """Raise `UsageError` if a read under one of `locks` has used an older snapshot. See `note_statement`."""
         stale = [lock for lock in locks if self._read_under.get(lock)]
-        if not stale:
+        if not stale or self._snapshot is None:
             return
         if self._isolation is None:
             # The level may come from the ORM, the driver, the server's settings or a statement. Only the server knows.
             (self._isolation,) = ask(ISOLATION_QUERIES[self._dialect])
         if self._isolation not in SNAPSHOT_LEVELS:
             return
-        statement = f"`{self._quote(self._first_read)}`" if self._first_read else "an earlier statement"
+        statement = "an earlier statement" if self._snapshot is UNSEEN else self.quote(self._snapshot[1])
         self.refusal = (
             f"{self.describe()} has read under lock {stale[0].name!r} from a snapshot that {statement} took before "
             "the lock was acquired. It may have missed the previous holder's changes, so it cannot write, and can only "
@@ -234,10 +270,10 @@ class WatchedStatements(WatchedTransaction):
         )
         raise UsageError(self.refusal)
 
-    def _quote(self, text: str) -> str:
+    def quote(self, text: str) -> str:
         """Shorten a statement for an error message, and leave out its literals, which may be secrets."""
         quotes = "['$]" if self._dialect is Dialect.POSTGRESQL else "['\"]"
         text, *rest = re.split(quotes, text, maxsplit=1)
         text = re.sub(r"(?i)\b(select) .{40,}? (from) ", r"\1 ... \2 ", " ".join(text.split()), count=1)
         text = re.sub(r"\b\d\w*", "?", text)
-        return f"{text[:QUOTED_LENGTH_MAX]} ..." if rest or len(text) > QUOTED_LENGTH_MAX else text
+        return f"`{text[:QUOTED_LENGTH_MAX]} ...`" if rest or len(text) > QUOTED_LENGTH_MAX else f"`{text}`"

@@ -16,7 +16,7 @@ from typing import Final
 
 __all__ = ["warn_of_django", "warn_of_sqlalchemy", "watch_connections", "watch_django", "watch_sessions"]
 
-BOUNDS: Final = {"django": ("4.2", "6.2"), "sqlalchemy": ("2.0.22", "2.2")}
+BOUNDS: Final = {"django": ("5.2.8", "6.2"), "sqlalchemy": ("2.0.41", "2.2")}
 """The first supported version of each ORM, and the first later one that is not. The extras have the same bounds."""
 
 

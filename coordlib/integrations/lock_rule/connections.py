@@ -19,7 +19,7 @@ from weakref import ref
 
 from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.holds import row_locks
-from coordlib.api.locks.rows import WatchedStatements
+from coordlib.api.locks.rows import UNSEEN, Snapshot, WatchedStatements, snapshot_after
 from coordlib.databases.sqlalchemy.catalogue import SQLALCHEMY
 from coordlib.errors import CoordError, UsageError
 from coordlib.patches import Function, PatchSet, PrivateName, When
@@ -30,7 +30,16 @@ from coordlib.sql.snapshots import first_word
 from sqlalchemy import event
 from sqlalchemy.engine import Connection, Engine, RootTransaction
 
-__all__ = ["PATCHES", "check_commit", "check_write", "install", "name_database", "remedy_for", "restart_joined"]
+__all__ = [
+    "PATCHES",
+    "check_commit",
+    "check_write",
+    "install",
+    "name_database",
+    "remedy_for",
+    "restart_joined",
+    "takes_part",
+]
 
 PATCHES: Final = PatchSet(SQLALCHEMY, When.LOCKS)
 _on_transaction: Final = partial(PATCHES.wrapper, "sqlalchemy.engine", is_essential=False)
@@ -42,7 +51,9 @@ IS_AUTOCOMMIT: Final = PrivateName(
     is_essential=False,
 )
 
-_WATCHED: Final = "coordlib_transaction"  # the attribute of a `Connection` that has its latest real `_Transaction`
+# The attribute of a `Connection` that has its latest real `_Transaction`. Until that meets a lock or a joined session,
+# it has its snapshot or None.
+_WATCHED: Final = "coordlib_transaction"
 
 
 class _Transaction(WatchedStatements):
@@ -56,8 +67,8 @@ class _Transaction(WatchedStatements):
     joined: _Transaction | None = None
     is_replaced = False
 
-    def __init__(self, connection: Connection, root: RootTransaction, *, began_unseen: bool = False) -> None:
-        super().__init__(Dialect.named(connection.dialect.name), began_unseen=began_unseen)
+    def __init__(self, connection: Connection, root: RootTransaction, snapshot: Snapshot | None) -> None:
+        super().__init__(Dialect.named(connection.dialect.name), snapshot)
         self.root = ref(root)
         self._engine = connection.engine
 
@@ -92,9 +103,11 @@ def _current_transaction(connection: Connection) -> _Transaction | None:
     root = connection.get_transaction()
     if root is None:
         return None
-    transaction: _Transaction | None = vars(connection).get(_WATCHED)
-    if transaction is None:
-        transaction = vars(connection)[_WATCHED] = _Transaction(connection, root, began_unseen=True)
+    state = getattr(connection, _WATCHED, UNSEEN)
+    if type(state) is _Transaction:
+        return state
+    transaction = _Transaction(connection, root, state)
+    setattr(connection, _WATCHED, transaction)
     return transaction
 
 
@@ -108,14 +121,15 @@ def restart_joined(connection: Connection, *, is_end: bool) -> None:
         if real.joined.has_writes and not is_end:  # they belong to another joined session, which is still open
             return
         real.joined.is_replaced = True
-    real.joined = _Transaction(connection, root)
+    real.joined = _Transaction(connection, root, None)
 
 
 def check_commit(connection: Connection, *, is_joined: bool) -> None:
     """Raise an error if a session must not commit its work on `connection`."""
-    real = _current_transaction(connection)
-    if real is not None:
-        (real.joined or real if is_joined else real).check_commit()
+    real = getattr(connection, _WATCHED, None)
+    if type(real) is _Transaction:
+        transaction = real.joined if is_joined else real
+        (transaction or real).check_commit()
 
 
 def check_write(connection: Connection, lock: Acquisition) -> None:
@@ -130,15 +144,17 @@ def _note_statement(cursor: Any, sql: str, parameters: object, context: Any) -> 
     if context is None:
         return
     connection = context.root_connection
+    state = getattr(connection, _WATCHED, UNSEEN)
+    if type(state) is not _Transaction and not row_locks():
+        setattr(connection, _WATCHED, snapshot_after(state, sql, Dialect.named(connection.dialect.name)))
+        return
     real = _current_transaction(connection)
     if real is None:
         return
     word = first_word(sql)
-    if word in ("commit", "end"):
-        real.check_commit()
     if real.is_ended_by(sql, word):
         real.is_replaced = True
-        vars(connection)[_WATCHED] = _Transaction(connection, connection.get_transaction())
+        setattr(connection, _WATCHED, None)
         return
     locks = row_locks(real.used_locks)
     if locks and not _commits_later(connection):
@@ -158,11 +174,22 @@ def _ask(cursor: Any, query: str) -> Sequence[object]:
     return row
 
 
+def takes_part(bind: Engine | Connection) -> bool:
+    """Return True if the database takes part in the caller's coordlib transaction."""
+    registered = getattr(bind.dialect, "_coordlib", None)  # see `databases.sqlalchemy.registered`
+    if registered is None:
+        return False
+    transaction = registered.find_transaction()
+    return transaction is not None and registered.resource_in(transaction) is not None
+
+
 def _commits_later(connection: Connection) -> bool:
     """Return False if the connection is in autocommit mode, or takes part in one of coordlib's transactions."""
     pooled = connection.connection
-    if getattr(pooled, "is_shared", False) or IS_AUTOCOMMIT.read(connection, bool)():
+    if IS_AUTOCOMMIT.read(connection, bool)():
         return False
+    if hasattr(type(pooled), "is_shared"):  # a registered engine, which must not hand out the driver's methods
+        return not (getattr(pooled, "is_shared", False) or takes_part(connection))
     # The application may have set the mode in the driver, without telling SQLAlchemy.
     if hasattr(pooled, "get_autocommit"):
         return not pooled.get_autocommit()
@@ -174,7 +201,7 @@ def _commits_later(connection: Connection) -> bool:
 @_on_transaction("RootTransaction.__init__", reason="Notices that a transaction begins, and so has no snapshot yet.")
 def _wrap_begin(begin: Function) -> Function:
     def watched(root: RootTransaction, /, connection: Connection, *arguments: Any, **options: Any) -> None:
-        vars(connection)[_WATCHED] = _Transaction(connection, root)
+        setattr(connection, _WATCHED, None)
         begin(root, connection, *arguments, **options)
 
     return watched
@@ -187,7 +214,9 @@ def _wrap_commit(commit: Function) -> Function:
             try:
                 check_commit(root.connection, is_joined=False)
             except CoordError:
-                root.rollback()
+                # As after any failed commit, the application or its `with` block still has to end the transaction.
+                with suppress(Exception):
+                    root.connection.dialect.do_rollback(root.connection.connection)
                 raise
         commit(root, *arguments, **options)
 

@@ -17,7 +17,7 @@ from weakref import proxy
 
 from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.holds import row_locks
-from coordlib.api.locks.rows import WatchedStatements
+from coordlib.api.locks.rows import UNSEEN, Snapshot, WatchedStatements, snapshot_after
 from coordlib.databases.django.catalogue import DJANGO
 from coordlib.errors import CoordError
 from coordlib.patches import Function, PatchSet, When
@@ -33,22 +33,23 @@ PATCHES: Final = PatchSet(DJANGO, When.LOCKS)
 _on_cursor: Final = partial(PATCHES.wrapper, "django.db.backends.utils", is_essential=False)
 _on_connection: Final = partial(PATCHES.wrapper, "django.db.backends.base.base", is_essential=False)
 
-_WATCHED: Final = "coordlib_transaction"  # the attribute of Django's connection that has its `_Transaction`, or None
+# The attribute of Django's connection that has its `_Transaction`. Until that meets a lock, it has its snapshot.
+_WATCHED: Final = "coordlib_transaction"
 _DRIVER_METHODS: Final = frozenset({"copy", "copy_expert", "copy_from", "executescript", "stream"})
 
 
 class _Transaction(WatchedStatements):
     """The transaction that is open on `db`, one of Django's connections."""
 
-    def __init__(self, db: Any, *, began_unseen: bool = False) -> None:
-        super().__init__(Dialect.named(db.vendor), began_unseen=began_unseen)
+    def __init__(self, db: Any, snapshot: Snapshot | None) -> None:
+        super().__init__(Dialect.named(db.vendor), snapshot)
         self._db = proxy(db)
         self._alias = db.alias
         self._driver_connection = db.connection
 
     @property
     def is_open(self) -> bool:
-        return vars(self._db).get(_WATCHED) is self and self._db.connection is self._driver_connection
+        return getattr(self._db, _WATCHED) is self and self._db.connection is self._driver_connection
 
     def would_commit(self, lock: Acquisition) -> bool:
         return self.is_open and not self._db.needs_rollback
@@ -72,7 +73,7 @@ class _BlockInTest(_Transaction):
     """The application's outermost `atomic()` block inside a `TestCase`. `depth` blocks of the test are around it."""
 
     def __init__(self, db: Any, depth: int) -> None:
-        super().__init__(db)
+        super().__init__(db, None)
         self._depth = depth
         # A decorator enters the same block at each call, so the savepoint is part of the identity. It may be None.
         self._index = len(db.savepoint_ids) - len(db.atomic_blocks) + depth
@@ -90,33 +91,36 @@ class _BlockInTest(_Transaction):
 
 def _current_transaction(db: Any) -> _Transaction | None:
     """Return the application's transaction on a connection that is not in autocommit mode, if it has one."""
-    attributes = vars(db)
-    joining = attributes.get("coordlib")  # see `databases.django.internals.Connection`
+    joining = getattr(db, "coordlib", None)  # see `databases.django.internals.Connection`
     if joining is not None and joining.owner is not None:
         return None
-    transaction: _Transaction | None = attributes.get(_WATCHED)
-    if transaction is not None and transaction.is_open:
-        return transaction
+    state = getattr(db, _WATCHED, UNSEEN)
+    if isinstance(state, _Transaction):
+        if state.is_open:
+            return state
+        state = None
     depth = max((index + 1 for index, block in enumerate(db.atomic_blocks) if block._from_testcase), default=0)
     if depth == 0:
-        transaction = _Transaction(db, began_unseen=_WATCHED not in attributes)
+        transaction: _Transaction | None = _Transaction(db, state)
     else:
         transaction = _BlockInTest(db, depth) if len(db.atomic_blocks) > depth else None
-    attributes[_WATCHED] = transaction
+    setattr(db, _WATCHED, transaction)
     return transaction
 
 
 def _note_statement(cursor: Any, sql: object) -> None:
     db = cursor.db
+    text = sql if type(sql) is str else text_of(sql)
+    state = getattr(db, _WATCHED, UNSEEN)
+    if (state is None or type(state) is tuple) and not row_locks():
+        setattr(db, _WATCHED, snapshot_after(state, text, Dialect.named(db.vendor)))
+        return
     transaction = _current_transaction(db)
     if transaction is None:
         return
-    text = sql if type(sql) is str else text_of(sql)
     word = first_word(text)
-    if word in ("commit", "end"):
-        transaction.check_commit()
     if transaction.is_ended_by(text, word):
-        vars(db)[_WATCHED] = None
+        setattr(db, _WATCHED, None)
     else:
         transaction.note_statement(text, word, row_locks(transaction.used_locks), partial(_ask, db))
 
@@ -177,8 +181,8 @@ def _check_commit(db: Any, transaction: _Transaction, roll_back: Callable[[], No
 
 
 def _before_commit(db: Any) -> None:
-    transaction = vars(db).get(_WATCHED)
-    if transaction is not None and transaction.is_open:
+    transaction = getattr(db, _WATCHED, None)
+    if type(transaction) is _Transaction and transaction.is_open:
         _check_commit(db, transaction, db.rollback)
 
 
@@ -189,7 +193,7 @@ def _wrap_commit(commit: Function) -> Function:
             return commit(db, *arguments, **options)
         _before_commit(db)
         result = commit(db, *arguments, **options)
-        vars(db)[_WATCHED] = None
+        setattr(db, _WATCHED, None)
         return result
 
     return checked
@@ -202,8 +206,8 @@ def _wrap_set_autocommit(set_autocommit: Function) -> Function:
         if is_boundary:
             _before_commit(db)
         result = set_autocommit(db, autocommit, *arguments, **options)
-        if is_boundary or _WATCHED not in vars(db):
-            vars(db)[_WATCHED] = None
+        if is_boundary or not hasattr(db, _WATCHED):
+            setattr(db, _WATCHED, None)
         return result
 
     return checked
@@ -212,8 +216,8 @@ def _wrap_set_autocommit(set_autocommit: Function) -> Function:
 @_on_connection("BaseDatabaseWrapper.savepoint_commit", reason="Does the same for the outermost block in a `TestCase`.")
 def _wrap_savepoint_commit(release: Function) -> Function:
     def checked(db: Any, /, sid: str, *arguments: Any, **options: Any) -> Any:
-        transaction = vars(db).get(_WATCHED)
-        if isinstance(transaction, _BlockInTest) and transaction.savepoint == sid:
+        transaction = getattr(db, _WATCHED, None)
+        if type(transaction) is _BlockInTest and transaction.savepoint == sid:
             _check_commit(db, transaction, partial(db.savepoint_rollback, sid))
         return release(db, sid, *arguments, **options)
 
@@ -224,7 +228,7 @@ def _wrap_savepoint_commit(release: Function) -> Function:
 def _wrap_rollback(rollback: Function) -> Function:
     def watched(db: Any, /, *arguments: Any, **options: Any) -> Any:
         result = rollback(db, *arguments, **options)
-        vars(db)[_WATCHED] = None
+        setattr(db, _WATCHED, None)
         return result
 
     return watched

@@ -2,12 +2,11 @@
 Watching SQLAlchemy's sessions for changes that they have not flushed. `connections` watches what they send.
 
 There is no event for a deletion before its flush, and none for a changed attribute except one listener for each
-attribute of each class. So those two are patches.
+attribute of each class. A listener for `before_commit` cannot roll back. So those three are patches.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final
 from weakref import WeakSet, ref
@@ -16,6 +15,7 @@ from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.holds import hold_references, row_locks
 from coordlib.api.locks.rows import WatchedTransaction
 from coordlib.databases.sqlalchemy.catalogue import SQLALCHEMY
+from coordlib.errors import CoordError
 from coordlib.integrations.lock_rule import connections
 from coordlib.operations.aio import asyncio
 from coordlib.patches import Function, PatchSet, PrivateName, When
@@ -48,11 +48,9 @@ class _Changes(WatchedTransaction):
         super().__init__()
         self._session = ref(session)
         self._states: dict[Acquisition, WeakSet[InstanceState[Any]]] = {}
-        self._class_name = ""
 
     def add(self, state: InstanceState[Any], locks: list[Acquisition]) -> None:
-        self.note_write(locks)
-        self._class_name = state.class_.__name__
+        self.note_write(locks, state.class_.__name__)
         for lock in locks:
             if lock not in self._states:
                 self._states[lock] = WeakSet()
@@ -78,21 +76,25 @@ class _Changes(WatchedTransaction):
             if state.session is not session or instance is None:
                 continue
             if state.pending or instance in deleted or session.is_modified(instance):
-                self._class_name = state.class_.__name__
+                self._example = state.class_.__name__
                 return True
         return False
 
     async def check_flush(self, lock: Acquisition) -> None:
         session = self._session()
-        if session is None or not self.would_commit(lock):
+        transaction = None if session is None else session.get_transaction()
+        if transaction is None or not self.would_commit(lock):
             return
-        for connection, _ in _connections_of(session.get_transaction()):
+        for connection, _ in _connections_of(transaction):
             run = greenlet_spawn if connection.dialect.is_async else asyncio.to_thread
             if connection.dialect.name != "sqlite":  # it has no such snapshots, and may be bound to its thread
                 await run(connections.check_write, connection, lock)
 
     def describe(self) -> str:
-        return f"the SQLAlchemy session with an unflushed {self._class_name}"
+        return "the SQLAlchemy session"
+
+    def quote(self, text: str) -> str:
+        return f"an unflushed {text}"
 
     def remedy(self, name: str) -> str:
         return connections.remedy_for(name)
@@ -102,7 +104,6 @@ def install() -> None:
     PATCHES.install()
     event.listen(Session, "after_attach", _note_attachment, raw=True)
     event.listen(Session, "after_begin", _note_begin)
-    event.listen(Session, "before_commit", _check_commit)
     event.listen(Session, "after_commit", _note_commit, insert=True)  # the application's listener may release the lock
     event.listen(Session, "after_transaction_end", _note_end, insert=True)
 
@@ -119,14 +120,10 @@ def _note_change(session: Session | None, state: InstanceState[Any]) -> None:
 def _takes_part(session: Session, state: InstanceState[Any]) -> bool:
     """Return True if the object's row is in a database that takes part in the caller's coordlib transaction."""
     try:
-        dialect = session.get_bind(state.mapper).dialect
+        bind = session.get_bind(state.mapper)
     except Exception:
         return False  # the session has no engine, or needs more than a mapper to choose one
-    registered = vars(dialect).get("_coordlib")  # see `databases.sqlalchemy.registered`
-    if registered is None:
-        return False
-    transaction = registered.find_transaction()
-    return transaction is not None and registered.resource_in(transaction) is not None
+    return connections.takes_part(bind)
 
 
 def _note_attachment(session: Session, state: InstanceState[Any]) -> None:
@@ -153,12 +150,13 @@ def _wrap_delete(delete: Function) -> Function:
     return watched
 
 
-def _connections_of(transaction: SessionTransaction | None) -> Iterator[tuple[Connection, bool]]:
-    """Yield each connection of a session's outermost transaction, and whether the session has only joined it."""
-    if transaction is not None:
-        for key, (connection, begun, should_commit, _) in list(CONNECTIONS.read(transaction, {}).items()):
-            if key is connection:  # each is also listed under its engine
-                yield connection, not should_commit or isinstance(begun, NestedTransaction)
+def _connections_of(transaction: SessionTransaction) -> list[tuple[Connection, bool]]:
+    """Return each connection of a session's outermost transaction, and whether the session has only joined it."""
+    return [
+        (connection, not should_commit or type(begun) is NestedTransaction)
+        for key, (connection, begun, should_commit, _) in CONNECTIONS.read(transaction, {}).copy().items()
+        if key is connection  # each is also listed under its engine
+    ]
 
 
 def _note_begin(session: Session, transaction: SessionTransaction, begun: Connection) -> None:
@@ -166,11 +164,24 @@ def _note_begin(session: Session, transaction: SessionTransaction, begun: Connec
         connections.restart_joined(begun, is_end=False)
 
 
-def _check_commit(session: Session) -> None:
-    """Check all of the session's databases before it commits the first one."""
-    if changes := vars(session).get(_WATCHED):
+@_on_session("SessionTransaction.commit", reason="Checks all of a session's databases before the first one commits.")
+def _wrap_commit(commit: Function) -> Function:
+    def checked(transaction: SessionTransaction, /, *arguments: Any, **options: Any) -> None:
+        if transaction.parent is None and transaction.is_active:
+            try:
+                _check_commit(transaction)
+            except CoordError:
+                transaction.rollback()
+                raise
+        commit(transaction, *arguments, **options)
+
+    return checked
+
+
+def _check_commit(transaction: SessionTransaction) -> None:
+    if changes := vars(transaction.session).get(_WATCHED):
         changes.check_commit()
-    for connection, is_joined in _connections_of(session.get_transaction()):
+    for connection, is_joined in _connections_of(transaction):
         connections.check_commit(connection, is_joined=is_joined)
 
 

@@ -35,7 +35,7 @@ from django.utils import timezone, translation
 
 import coordlib
 from coordlib.api.transactions.coordinator import Coordinator
-from coordlib.contrib.django import TransactionMiddleware, lock
+from coordlib.contrib.django import TransactionMiddleware
 from coordlib.contrib.web import HEADER, VOTE_HEADER, independent_calls
 from coordlib.databases.django.internals import Connection
 from coordlib.databases.django.resource import Django

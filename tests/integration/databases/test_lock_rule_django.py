@@ -303,11 +303,11 @@ def test_a_write_after_a_read_from_an_older_snapshot_is_refused(cluster: coordli
     with without_autocommit():
         begin_at(level)
         run("SELECT name FROM django_row WHERE name = %s OR name = 'secret'", "hidden")
-        with CaptureQueriesContext(connection) as queries, refused(message) if has_snapshot else nullcontext():
-            with cluster.lock("a"):
-                rows()
-                add()
-                transaction.commit()
+        expected = refused(message) if has_snapshot else nullcontext()
+        with CaptureQueriesContext(connection) as queries, expected, cluster.lock("a"):
+            rows()
+            add()
+            transaction.commit()
         assert not any("isolation" in query["sql"] for query in queries)
     assert rows() == ([] if has_snapshot else ["a"])
 

@@ -27,7 +27,7 @@ DJANGO = """
     }
     settings.configure(DATABASES=DATABASES)
     django.setup()
-    run = connection.cursor().execute
+    run = lambda sql: connection.cursor().execute(sql)
     run("CREATE TABLE item (name text)")
 """
 SQLALCHEMY = """
