@@ -68,6 +68,7 @@ class _Candidate:
 
     prefix: KeyPrefix
     payload: Any
+    is_automatic: bool
     last_winner: Campaign | None = None
 
 
@@ -91,6 +92,11 @@ class Campaign(Acquisition):
         super().__init__(spec, timeout, owner, context_holds, is_leadership=True, **options)
         self._candidate = candidate
         self._announcement: EphemeralKey | None = None
+
+    @property
+    def is_automatic(self) -> bool:
+        """True if `@leader_only` has campaigned, and False if the application has."""
+        return self._candidate.is_automatic
 
     def repeat(self) -> Acquisition:
         return Campaign(self._candidate, self.spec, self.timeout, self.owner, self._context_holds)
@@ -148,6 +154,7 @@ class _ElectionBase(Generic[L]):
     """The operations shared by `Election` and `AsyncElection`."""
 
     _lock_class: type[L]
+    _is_automatic = False  # see `Campaign.is_automatic`
 
     def __init__(
         self,
@@ -161,7 +168,7 @@ class _ElectionBase(Generic[L]):
         self.name = plain_name(name)
         self._node = shard_for(node, self.name)
         self._prefix = KeyPrefix(self._node, "election", self.name)
-        self._candidate = _Candidate(self._prefix, payload)
+        self._candidate = _Candidate(self._prefix, payload, self._is_automatic)
         self._spec = lock_spec(self._node, lock_name_of(self.name), on_lost=on_lost, on_suspended=on_suspended)
         self._lock: L = self._lock_class(self._spec, functools.partial(Campaign, self._candidate))
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
-from itertools import groupby, pairwise
+from itertools import count, groupby, pairwise
 from typing import Any
 
 import pytest
@@ -164,6 +165,81 @@ async def test_concurrent_first_calls_of_a_leader_only_function_all_run(cluster:
         return number
 
     assert await asyncio.gather(*map(job, range(5))) == list(range(5))
+
+
+def test_a_healthy_process_takes_over_even_if_the_failing_one_always_calls_first() -> None:
+    ran: list[str] = []
+    ticks: list[int] = []
+
+    def scheduler(cluster: coordlib.Cluster, name: str, skew_seconds: float) -> None:
+        @cluster.leader_only("e")
+        def job() -> None:
+            ran.append(name)
+            time.sleep(0.5)
+            if name == "broken":
+                raise OSError("no space left")
+
+        for tick in count():
+            while len(ticks) <= tick:
+                time.sleep(0.01)
+            time.sleep(skew_seconds)
+            with suppress(OSError):
+                job()
+
+    with Simulation(seed=1, members=1) as sim:
+        sim.start("broken", scheduler, "broken", 0)
+        sim.start("healthy", scheduler, "healthy", 0.3)
+        for tick in range(5):
+            sim.run(seconds=5)
+            ticks.append(tick)
+    assert [name for name, _ in groupby(ran)] == ["broken", "healthy"]
+
+
+def test_the_only_process_leads_again_after_its_function_has_raised(cluster: coordlib.Cluster) -> None:
+    invert = cluster.leader_only("e")(lambda number: 1 / number)
+    with pytest.raises(ZeroDivisionError):
+        invert(0)
+    assert cluster.election("e").leader() is None
+    assert invert(2) == 0.5
+    assert cluster.election("e").leader()
+
+
+@pytest.mark.parametrize("error", [OSError, asyncio.CancelledError])
+async def test_a_failure_resigns_only_after_the_running_calls(
+    cluster: coordlib.AsyncCluster, error: type[BaseException]
+) -> None:
+    @cluster.leader_only("e")
+    async def job(barrier: asyncio.Barrier) -> bool:
+        await barrier.wait()
+        await barrier.wait()
+        return await election.leader() == leader
+
+    @cluster.leader_only("e")
+    async def fail() -> None:
+        raise error
+
+    election = cluster.election("e")
+    first, second = asyncio.Barrier(2), asyncio.Barrier(2)
+    earlier = asyncio.create_task(job(first))
+    await first.wait()
+    leader = await election.leader()
+    with pytest.raises(error):
+        await fail()
+    later = asyncio.create_task(job(second))
+    await second.wait()
+    await first.wait()
+    assert await earlier
+    assert await fail() is None  # overlapping calls do not put the resignation off for ever
+    await second.wait()
+    assert await later
+    assert await election.campaign()
+
+
+def test_a_failure_does_not_resign_a_candidate_of_the_application(cluster: coordlib.Cluster) -> None:
+    with cluster.election("e") as grant:
+        with pytest.raises(ZeroDivisionError):
+            cluster.leader_only("e")(lambda: 1 / 0)()
+        assert grant.state == "held"
 
 
 @pytest.mark.sends_nothing
