@@ -43,7 +43,7 @@ from coordlib.api.owners import (
     runs_in_parallel,
 )
 from coordlib.errors import ClusterClosed
-from coordlib.operations.aio import asyncio
+from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import FOREVER_MS, OpGen, Pause
 from coordlib.system.shutdown import QUIET_SECONDS
 
@@ -247,6 +247,13 @@ class Activity:
     def ask_to_stop(self) -> None:
         """Make a worker that runs in a loop stop after its current step. This must not block."""
 
+    def needs_lock(self, *, is_exiting: bool) -> bool:
+        """Return True if this is a lock under which code may still be running, so that it must not pass on."""
+        return False
+
+    def revoke_lock(self, *, is_exiting: bool) -> None:
+        """If this is a lock, tell its holder that it is lost, and release it unless `needs_lock`."""
+
     def warn_of_lost_hooks(self) -> None:
         """Log a warning if stopping the process now may lose hooks."""
         if self.kind is ActivityKind.HOOK:
@@ -273,6 +280,7 @@ class Activities:
         self._phase = _Phase.OPEN
         self._all: dict[Activity, None] = {}  # an ordered set, which is copied before iteration
         self._waiting_in_close: set[Activity] = set()  # the activities from which `close()` was called
+        self._yielding: set[Activity] = set()  # the same for `wait_for_others`, whose callers may continue
         self._awaits_hung_handlers = False
 
     def __contains__(self, activity: Activity) -> bool:
@@ -375,6 +383,27 @@ class Activities:
         """Make every wait include hung handlers, so that a second `close()`, as at exit, does not give up on them."""
         self._awaits_hung_handlers = True
 
+    def needs_locks(self, *, is_exiting: bool = False) -> bool:
+        return any(activity.needs_lock(is_exiting=is_exiting) for activity in self._all.copy())
+
+    def revoke_locks(self, *, is_exiting: bool) -> None:
+        for activity in self._all.copy():
+            activity.revoke_lock(is_exiting=is_exiting)
+
+    def may_block_a_holder(self) -> bool:
+        """Return True if a lock is in use, and the caller is part of some work or would block an event loop."""
+        return self.needs_locks() and (running_loop() is not None or bool(self.enclosing()))
+
+    def wait_for_others(self, timeout_seconds: float) -> bool:
+        """
+        Refuse new work, and wait for the earlier work that the caller does not hold up. Return False on a timeout.
+
+        Unlike `drain`, this lets the caller's own work continue afterwards.
+        """
+        self._advance(_Phase.ADMITTING)
+        self._yielding.update(self.enclosing())
+        return self._wait(lambda activity: activity.origin is not _Origin.ADMITTED, timeout_seconds, self._yielding)
+
     def drain(self, timeout_seconds: float, *, is_exiting: bool) -> None:
         """
         Refuse new work, and wait for the activities that can finish while the caller is waiting.
@@ -416,35 +445,41 @@ class Activities:
             activity.ask_to_stop()
 
     def _wait(
-        self, is_wanted: Callable[[Activity], bool], timeout_seconds: float, *, ends_admission: bool = False
-    ) -> None:
-        """Poll until no activity that matches `is_wanted` is worth waiting for, or until the timeout expires."""
+        self,
+        is_wanted: Callable[[Activity], bool],
+        timeout_seconds: float,
+        paused: Collection[Activity] = (),
+        *,
+        ends_admission: bool = False,
+    ) -> bool:
+        """Poll until no activity that matches `is_wanted` is worth waiting for. Return False on a timeout."""
         began = time.monotonic()
         has_logged = False
         while self._phase is not _Phase.DRAINED:  # a concurrent `close()` may stop waiting, which ends this wait too
-            unfinished = list(filter(is_wanted, self._able_to_finish()))
+            unfinished = list(filter(is_wanted, self._able_to_finish(paused)))
             may_need_help = any(activity.admits_helpers for activity in unfinished)
             if ends_admission and self._phase is _Phase.ADMITTING and not may_need_help:
                 self._phase = _Phase.FINISHING
                 continue  # more work may have been admitted since the record was read
             if not unfinished:
-                return
+                return True
             waited = time.monotonic() - began
             if waited >= timeout_seconds:
                 message = "stopping without waiting any longer for %s, after %g s"
                 log.warning(message, _describe(unfinished), timeout_seconds, extra={"event": "cluster.close-timeout"})
-                return
+                return False
             if waited >= QUIET_SECONDS and not has_logged:
                 has_logged = True
                 message = "waiting for %s before stopping"
                 log.warning(message, _describe(unfinished), extra={"event": "cluster.close-waiting"})
             time.sleep(POLL_SECONDS)
+        return True
 
-    def _able_to_finish(self) -> list[Activity]:
+    def _able_to_finish(self, paused: Collection[Activity]) -> list[Activity]:
         """Return the running activities that are not overdue, and need nothing that the caller is holding up."""
         activities = self._all.copy()
         running = [activity for activity in activities if activity.is_running]
-        blocked = {activity for activity in running if self._is_blocked_by_caller(activity)}
+        blocked = {activity for activity in running if activity in paused or self._is_blocked_by_caller(activity)}
         stuck = _with_dependents(blocked, activities.keys(), running)  # waiting for these would deadlock
         return [activity for activity in running if activity not in stuck and not self._has_given_up_on(activity)]
 

@@ -19,6 +19,7 @@ from coordlib.operations.aio import asyncio, running_loop
 
 __all__ = [
     "Owner",
+    "can_run",
     "cancel_owner",
     "current_owner",
     "deputising_for",
@@ -73,6 +74,13 @@ def has_finished(owner: Owner) -> bool:
     if isinstance(owner, threading.Thread):
         return not owner.is_alive()
     return owner.done()
+
+
+def can_run(owner: Owner) -> bool:
+    """Return True if the thread `owner` is alive, or the event loop of that task is running."""
+    if isinstance(owner, threading.Thread):
+        return owner.is_alive()
+    return owner.get_loop().is_running()
 
 
 def runs_in_parallel(owner: Owner) -> bool:

@@ -1,5 +1,5 @@
 """
-How `Cluster.close` decides whether to wait for a lock to be released.
+How `Cluster.close` decides whether to wait for a lock to be released, and whether it may release that lock itself.
 
 Closing asks holders to stop, through `Grant.should_stop`. Reporting the grant as lost, or cancelling the task, would
 make a short block abandon work that it could finish. The end of the main thread is no such signal, because many
@@ -13,7 +13,7 @@ from typing import Protocol
 
 from coordlib.api.activities import Activities, Activity, ActivityKind
 from coordlib.api.locks.deadlocks import LockClaim
-from coordlib.api.owners import Owner, current_owner, describe_owner, has_finished, runs_in_parallel
+from coordlib.api.owners import Owner, can_run, current_owner, describe_owner, has_finished, runs_in_parallel
 from coordlib.operations.request import SessionState, SessionView
 
 __all__ = ["LockActivity"]
@@ -36,6 +36,11 @@ class _AcquisitionView(LockClaim, Protocol):
 
     @property
     def is_held_in_context(self) -> bool: ...
+
+    @property
+    def running_owners(self) -> list[Owner | None]: ...
+
+    def revoke(self, *, is_in_use: bool, is_exiting: bool) -> None: ...
 
     def waits_for(self, others: Collection[LockClaim]) -> bool: ...
 
@@ -111,6 +116,22 @@ class LockActivity(Activity):
         # generator, which another task can continue.
         owner = self.owner
         return owner is not None and runs_in_parallel(owner)
+
+    def needs_lock(self, *, is_exiting: bool) -> bool:
+        """Return True if a block, a transaction, or another thread or task that checks `should_stop` has the lock."""
+        if not self._acquisition.is_holder:
+            return False
+        # At exit, a block whose thread has finished, or whose event loop has stopped, will never continue.
+        if any(not is_exiting or owner is None or can_run(owner) for owner in self._acquisition.running_owners):
+            return True
+        checker = self._live_stop_checker
+        if checker is None or not can_run(checker):
+            return False
+        # A holder that calls `close()` itself has finished, unless an earlier call has already left it its lock.
+        return self._acquisition.lost or not self.encloses_caller
+
+    def revoke_lock(self, *, is_exiting: bool) -> None:
+        self._acquisition.revoke(is_in_use=self.needs_lock(is_exiting=is_exiting), is_exiting=is_exiting)
 
     def depends_on(self, others: Collection[Activity]) -> bool:
         """Return True if this request for the lock cannot be granted until one of `others` releases a lock."""

@@ -7,7 +7,7 @@ from coordlib.api.locks import inspection
 from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.inspection import Contender, LockInfo
 from coordlib.api.locks.lock import LockBase
-from coordlib.errors import LockCancelled, LockTimeout
+from coordlib.errors import ClusterClosed, LockCancelled, LockTimeout
 
 __all__ = ["AsyncLock"]
 
@@ -35,7 +35,11 @@ class AsyncLock(LockBase, AsyncBlock):
 
     async def release(self, *, wait: bool = True) -> None:
         """Release the lock that the calling task acquired. See `Lock.release`."""
-        await self._node.arun(self._release_gen(wait), "locks.release", self.name)
+        try:
+            await self._node.arun(self._release_gen(wait), "locks.release", self.name)
+        except ClusterClosed:
+            self._abandon_revoked_hold()
+            raise
 
     async def locked(self) -> bool:
         """Return True if a new acquisition would have to wait."""

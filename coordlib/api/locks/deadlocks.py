@@ -31,7 +31,15 @@ from coordlib.api.locks.spec import LockSpec
 from coordlib.api.owners import Owner
 from coordlib.operations.aio import asyncio, running_loop
 
-__all__ = ["LockClaim", "explain_endless_wait", "explain_possible_deadlock", "is_excluded_by", "loop_acquisitions"]
+__all__ = [
+    "LockClaim",
+    "count_enclosing",
+    "explain_endless_wait",
+    "explain_possible_deadlock",
+    "is_excluded_by",
+    "loop_acquisitions",
+    "others_in_blocked_loop",
+]
 
 
 class LockClaim(Protocol):
@@ -82,7 +90,7 @@ def explain_endless_wait(waiter: LockClaim, holds: Collection[_CallerHold]) -> s
     if is_excluded_by(waiter, held_by_caller):
         advice = _advise_on_nesting(waiter, held_by_caller)
         return f"waiting for lock {waiter.name!r} would never end, because the caller already holds it. {advice}"
-    stuck_in_loop = {other for other in _others_in_blocked_loop(waiter) if other.needs_owner}
+    stuck_in_loop = {other for other in others_in_blocked_loop(waiter) if other.needs_owner}
     if is_excluded_by(waiter, held_by_caller | stuck_in_loop):
         return (
             f"waiting for lock {waiter.name!r} would block the event loop for ever, because one of its tasks "
@@ -99,7 +107,7 @@ def explain_possible_deadlock(waiter: LockClaim, holds: Collection[_CallerHold])
             "it is held by the block that started this task or thread. If that block waits for it, neither can "
             "finish. Take the lock in only one of them, or pass a timeout"
         )
-    holders = [other for other in _others_in_blocked_loop(waiter) if other.is_holder]
+    holders = [other for other in others_in_blocked_loop(waiter) if other.is_holder]
     for holder in holders:
         if any(holder.occupies(key, waiter.spec.node) for key in waiter.spec.keys):
             return (
@@ -107,6 +115,17 @@ def explain_possible_deadlock(waiter: LockClaim, holds: Collection[_CallerHold])
                 "`async with`, or run this code in a thread"
             )
     return ""
+
+
+def count_enclosing(waiter: LockClaim, holds: Collection[_CallerHold]) -> int:
+    """
+    Return the number of grants of the waiter's lock that belong to blocks around it, or to the loop that it blocks.
+
+    If a request ahead in the queue tolerates no more holders than that, neither it nor `waiter` can ever be granted.
+    """
+    enclosing = {hold.acquisition for hold in holds if hold.needs_owner}
+    enclosing |= {other for other in others_in_blocked_loop(waiter) if other.is_holder and other.needs_owner}
+    return sum(other.occupies(waiter.spec.keys[0], waiter.spec.node) for other in enclosing)
 
 
 def _advise_on_nesting(waiter: LockClaim, held: set[LockClaim]) -> str:
@@ -125,7 +144,7 @@ def _advise_on_nesting(waiter: LockClaim, held: set[LockClaim]) -> str:
     return "Release it first"
 
 
-def _others_in_blocked_loop(waiter: LockClaim) -> list[LockClaim]:
+def others_in_blocked_loop(waiter: LockClaim) -> list[LockClaim]:
     """Return the other acquisitions of the event loop that `waiter` blocks, if it blocks one."""
     if not waiter.blocks_thread:
         return []

@@ -181,7 +181,7 @@ class _RWLockBase(Generic[L]):
         __exit__ = __aenter__ = __aexit__ = __enter__
 
     def read(self) -> L:
-        """Return the lock for readers. It is not reentrant: a nested read waits behind any writer that is waiting."""
+        """Return the lock for readers. If a writer is waiting, a nested read shares the outer read's grant."""
         return self._reader
 
     def write(self) -> L:

@@ -30,9 +30,20 @@ from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.grants import Grant, cancel_task
 from coordlib.api.locks.holds import Hold, context_holds, current_keeper, hold_references
 from coordlib.api.locks.inspection import Contender, LockInfo
+from coordlib.api.locks.nested_reads import acquire_nested_gen
 from coordlib.api.locks.spec import LockSpec
 from coordlib.api.owners import Owner, current_owner, has_finished
-from coordlib.errors import CoordError, FlavourError, LockCancelled, LockLost, LockTimeout, NotHolder, UsageError
+from coordlib.errors import (
+    ClusterClosed,
+    CoordError,
+    FlavourError,
+    LockCancelled,
+    LockLost,
+    LockTimeout,
+    NotHolder,
+    UsageError,
+)
+from coordlib.machine.locks import SHARED
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import OpGen
 from coordlib.system import triggers
@@ -138,10 +149,12 @@ class LockBase:
             self._forget_old_holds()
         try:
             self._acquiring[attempt] = None
-            # Get the lock in one of three ways. Each sets `hold.acquisition` to the acquisition that has the lock.
+            # Get the lock in one of four ways. Each sets `hold.acquisition` to the acquisition that has the lock.
             already_held = self._reenter(owner, is_block=is_block) if self._allows_nesting else None
             if already_held is not None:  # the caller is re-entering an rlock
                 hold.begin(already_held)
+            elif self._spec.permits == SHARED and (yield from acquire_nested_gen(attempt, hold)):
+                pass
             elif (transaction := current_keeper(self._node)) is not None:
                 yield from transaction.acquire_gen(attempt, hold)  # runs `attempt`, unless it already keeps the lock
             else:
@@ -247,6 +260,12 @@ class LockBase:
             f"lock {self.name!r} cannot be released, because the caller does not hold it through this lock object. "
             "Call release() on the same object as acquire(), not on a second object with the same name"
         )
+
+    def _abandon_revoked_hold(self) -> None:
+        """End the hold that `release()` would have ended, because a closed cluster object may have kept the lock."""
+        for hold in self._releasable_holds(current_owner())[:1]:
+            if hold.acquisition.lost:
+                hold.abandon()
 
     def _is_owned(self) -> bool:
         """Return True if the caller holds the lock. `threading.Condition` calls this too."""
@@ -387,8 +406,9 @@ class Lock(LockBase):
             StaleGrant: The lock was broken as soon as it was granted.
             TransactionAborted: The enclosing transaction timed out or has a conflict. See `Cluster.lock`.
             UsageError: There is no timeout, and the wait could never end: an enclosing block holds the lock, or a task
-                of the event loop that this call would block holds it or is ahead in the queue. A holder that has a
-                `ttl`, or that another thread or task may release, does not count.
+                of the event loop that this call would block holds it or is ahead in the queue. The same goes for a
+                nested permit of a semaphore, if a writer is waiting for the enclosing one. A holder that has a `ttl`,
+                or that another thread or task may release, does not count.
             FlavourError: The result was awaited, which only an `AsyncCluster` allows. The lock was released again.
         """
         try:
@@ -413,7 +433,11 @@ class Lock(LockBase):
             UsageError: A Django or SQLAlchemy transaction has written under the lock, and has not committed yet. The
                 lock was released, and that transaction can only roll back.
         """
-        self._node.run(self._release_gen(wait), "locks.release", self.name)
+        try:
+            self._node.run(self._release_gen(wait), "locks.release", self.name)
+        except ClusterClosed:
+            self._abandon_revoked_hold()
+            raise
 
     def locked(self) -> bool:
         """Return True if a new acquisition would have to wait."""

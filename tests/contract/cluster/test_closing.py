@@ -457,40 +457,26 @@ def test_closing_does_not_wait_for_work_that_needs_its_callers_lock() -> None:
     cluster = coordlib.local()
 
     def work() -> None:
-        with pytest.raises(ClusterClosed), cluster.lock("outer"), cluster.lock("own"):
+        with cluster.lock("outer"), cluster.lock("own"):
             pass
 
-    with pytest.raises(ClusterClosed), cluster.lock("own"):
+    with cluster.lock("own"):
         worker = Background(work)
         wait_for_waiters(cluster.lock("own"), 1)
         cluster.close(timeout=None)
     worker.result()
+    cluster.close()
 
 
-def test_a_block_that_closes_does_not_let_its_tasks_begin_new_work(caplog: pytest.LogCaptureFixture) -> None:
-    """`close()` does not wait for that block, so it could finish just as a task has taken a lock."""
-
-    async def work(cluster: coordlib.AsyncCluster, has_tried: asyncio.Event) -> None:
-        await asyncio.to_thread(until, lambda: "waiting for a transaction" in caplog.text)
-        try:
-            with pytest.raises(ClusterClosed, match="no new work"):
-                await cluster.lock("a").acquire()
-        finally:
-            has_tried.set()
-
-    async def keep_open(cluster: coordlib.AsyncCluster, has_tried: asyncio.Event) -> None:
-        async with cluster.transaction(timeout=60):
-            await has_tried.wait()
+def test_a_block_that_closes_can_finish_with_its_tasks() -> None:
+    async def work(cluster: coordlib.AsyncCluster) -> str:
+        async with cluster.lock("a") as grant:
+            return grant.state
 
     async def main() -> None:
-        cluster = coordlib.AsyncCluster.local()
-        has_tried = asyncio.Event()
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(keep_open(cluster, has_tried))
-            with pytest.raises(ClusterClosed):
-                async with cluster.election("e"):
-                    tasks.create_task(work(cluster, has_tried))
-                    await cluster.close(timeout=None)
+        async with coordlib.AsyncCluster.local() as cluster, cluster.election("e"):
+            await cluster.close(timeout=None)
+            assert await asyncio.create_task(work(cluster)) == "held"
 
     asyncio.run(main())
 
@@ -500,13 +486,14 @@ def test_two_blocks_that_both_close_do_not_wait_for_each_other() -> None:
     both_hold = threading.Barrier(2)
 
     def work(name: str) -> None:
-        with suppress(ClusterClosed), cluster.lock(name):
+        with cluster.lock(name):
             both_hold.wait()
             cluster.close(timeout=None)
 
     other = Background(lambda: work("a"))
     work("b")
     other.result()
+    cluster.close()
 
 
 def test_closing_does_not_wait_for_a_branch_of_its_callers_transaction() -> None:

@@ -7,8 +7,9 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,6 +19,7 @@ from coordlib.errors import ClusterClosed
 from coordlib.testing import Simulation
 from tests.support.clusters import node_of
 from tests.support.locks import KINDS, lose_session, run_simulated, wait_for_waiters
+from tests.support.platforms import needs_linux
 from tests.support.programs import Background, until
 
 
@@ -64,7 +66,7 @@ def test_a_hook_that_closes_the_cluster_does_not_wait_for_itself(cluster: coordl
     assert refuses_new_locks(cluster)
 
 
-def test_a_block_that_outlasts_the_timeout_loses_its_lock(cluster: coordlib.Cluster) -> None:
+def test_a_block_that_outlasts_the_timeout_loses_its_grant(cluster: coordlib.Cluster) -> None:
     with pytest.raises(ClusterClosed), cluster.lock("job") as grant:
         Background(lambda: cluster.close(timeout=0.2)).result()
         assert grant.lost
@@ -80,7 +82,7 @@ def test_closing_waits_neither_for_its_caller_nor_for_a_campaign(cluster: coordl
 
     leader = Background(lead)
     is_leader.wait()
-    with pytest.raises(ClusterClosed), cluster.lock("own"):
+    with cluster.lock("own"):
         cluster.close(timeout=None)
     is_closed.set()
     leader.result()
@@ -99,8 +101,7 @@ def test_closing_does_not_wait_for_a_task_of_the_loop_that_it_blocks(cluster: co
             is_held.set()
             await closer
 
-    with pytest.raises(ClusterClosed):
-        asyncio.run(main())
+    asyncio.run(main())
 
 
 def acquire(cluster: coordlib.Cluster, stack: ExitStack) -> Any:
@@ -262,3 +263,172 @@ def test_a_worker_loop_finishes_its_step_before_the_process_exits(ending: str) -
         [sys.executable, "-c", WORKER + ENDINGS[ending]], capture_output=True, text=True, check=True
     )
     assert result.stdout == "1 held\n" and "Traceback" not in result.stderr
+
+
+# -- a lock never passes on under code that is still running
+
+
+@contextmanager
+def under_a_transaction(cluster: coordlib.Cluster) -> Iterator[None]:
+    with cluster.transaction(timeout=600):
+        with cluster.lock("a"):
+            pass
+        yield
+
+
+def until_asked_to_stop(cluster: coordlib.Cluster, step: Callable[[], None]) -> None:
+    lock = cluster.lock("a")
+    grant = lock.acquire()
+    assert grant is not None and not grant.should_stop
+    step()
+    lock.release()
+
+
+def in_block(block: AbstractContextManager[Any], step: Callable[[], None]) -> None:
+    with block:
+        step()
+
+
+RUNNERS: dict[str, Callable[[coordlib.Cluster, Callable[[], None]], object]] = {
+    "block": lambda cluster, step: in_block(cluster.lock("a"), step),
+    "election": lambda cluster, step: in_block(cluster.election("a"), step),
+    "transaction": lambda cluster, step: in_block(under_a_transaction(cluster), step),
+    "locked": lambda cluster, step: cluster.locked("a")(step)(),
+    "leader_only": lambda cluster, step: cluster.leader_only("a")(step)(),
+    "acquire": until_asked_to_stop,
+}
+
+
+def run_beside_a_successor(main: Callable[[coordlib.Cluster, list[str]], None], kind: str = "block") -> list[str]:
+    """Run `main` in one process while another waits for its lock, and return the events that they have recorded."""
+
+    def successor(cluster: coordlib.Cluster) -> None:
+        with cluster.election("a") if kind in ("election", "leader_only") else cluster.lock("a"):
+            events.append("successor")
+
+    events: list[str] = []
+    with Simulation(1, members=1) as sim:
+        sim.start("first", main, events)
+        sim.run_until(lambda: bool(events), seconds=60)
+        sim.start("second", successor)
+        sim.run_until(lambda: "successor" in events, seconds=600)
+        sim.run(5)
+    return events
+
+
+@pytest.mark.parametrize("kind", RUNNERS)
+def test_code_that_outlasts_closing_keeps_its_lock_for_longer_than_a_session_lasts(kind: str) -> None:
+    def main(cluster: coordlib.Cluster, events: list[str]) -> None:
+        def step() -> None:
+            events.append("began")
+            Background(cluster.close).result()
+            with pytest.raises(ClusterClosed, match="still running"):
+                cluster.start()
+            time.sleep(30)
+            events.append("ended")
+
+        with suppress(ClusterClosed):
+            RUNNERS[kind](cluster, step)
+        time.sleep(3)
+        events.append("continued")
+
+    assert run_beside_a_successor(main, kind) == ["began", "ended", "successor", "continued"]
+
+
+@pytest.mark.parametrize("kind", [kind for kind in RUNNERS if kind != "acquire"])
+def test_code_that_closes_its_own_cluster_object_can_finish(kind: str) -> None:
+    """A signal handler does the same, and may do so twice."""
+
+    def main(cluster: coordlib.Cluster, events: list[str]) -> None:
+        def step() -> None:
+            events.append("began")
+            for _ in range(2):
+                cluster.close()
+                time.sleep(5)
+            with cluster.lock("nested"):
+                events.append("ended")
+
+        RUNNERS[kind](cluster, step)
+        time.sleep(3)
+        with pytest.raises(ClusterClosed, match="is closed"):
+            cluster.map("a").get("a")
+        events.append("closed")
+
+    assert run_beside_a_successor(main, kind) == ["began", "ended", "successor", "closed"]
+
+
+@pytest.mark.parametrize("cause", ["idle", "ttl"])
+def test_a_block_that_outlasts_closing_keeps_no_other_lock_and_no_lock_beyond_its_ttl(cause: str) -> None:
+    def main(cluster: coordlib.Cluster, events: list[str]) -> None:
+        if cause == "idle":
+            assert cluster.lock("a").acquire()
+        with suppress(ClusterClosed), cluster.lock("b") if cause == "idle" else cluster.lock("a", ttl=10):
+            events.append("began")
+            cluster.close(timeout=1, wait=False)
+            time.sleep(3600)
+
+    assert run_beside_a_successor(main) == ["began", "successor"]
+
+
+@pytest.mark.parametrize("shards", [1, 3])
+def test_a_block_that_outlasts_closing_is_told_so_and_its_waits_end(shards: int) -> None:
+    is_lost = threading.Event()
+    with coordlib.local(shards=shards) as cluster:
+        with pytest.raises(ClusterClosed), cluster.lock("a", on_lost=lambda _: is_lost.set()):
+            waiter = Background(cluster.lock("a").acquire)
+            wait_for_waiters(cluster.lock("a"), 1)
+            cluster.close(timeout=0)
+            is_lost.wait()
+            with pytest.raises(ClusterClosed):
+                waiter.result()
+        cluster.close()
+        cluster.start()
+        assert cluster.lock("a").acquire(False)
+
+
+EXITING = """
+import atexit, signal, sys, threading
+
+@atexit.register  # this runs after coordlib's exit handler
+def linger():
+    print("closed", flush=True)
+    sys.stdin.readline()
+
+import coordlib
+
+cluster, is_held = coordlib.Cluster.from_env(), threading.Event()
+
+def work(when_held):
+    with cluster.lock("a"):
+        when_held()
+        threading.Event().wait()
+
+def stop(*_):
+    cluster.close(timeout=None)
+    sys.exit()
+
+assert cluster.lock("idle").acquire()
+if sys.argv[1] == "daemon":
+    threading.Thread(target=work, args=[is_held.set], daemon=True).start()
+    is_held.wait()
+else:
+    signal.signal(signal.SIGINT, stop)
+    work(lambda: signal.raise_signal(signal.SIGINT))
+"""
+
+
+@pytest.mark.slow
+@needs_linux("noticing at once that a process has exited")
+@pytest.mark.parametrize("holder", ["daemon", "main"])
+def test_at_exit_a_lock_ends_with_its_block_or_else_with_the_process(
+    holder: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COORDLIB_LOCAL_DIR", str(tmp_path))
+    monkeypatch.setenv("COORDLIB_SESSION_TTL", "600")
+    command = [sys.executable, "-c", EXITING, holder]
+    with coordlib.Cluster.from_env() as other:
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+            assert process.stdout is not None and process.stdout.readline() == "closed\n"
+            assert not other.lock("idle").locked()
+            assert other.lock("a").locked() == (holder == "daemon")
+        assert process.returncode == 0 and other.lock("a").acquire()

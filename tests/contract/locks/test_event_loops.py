@@ -167,3 +167,22 @@ def test_a_blocking_acquire_that_is_not_awaited_returns_an_ordinary_grant(cluste
         assert pickle.loads(pickle.dumps(lease)) == lease and repr(lease).startswith("LeaseGrant(")
 
     asyncio.run(main())
+
+
+def test_a_blocking_holder_in_an_event_loop_can_also_sleep_when_its_transaction_is_retried() -> None:
+    """The retry gets a grant that was taken in advance."""
+
+    async def main() -> None:
+        conflicts = [coordlib.errors.TransactionConflict("run it again")]
+
+        @cluster.transactional(timeout=60)
+        def work() -> None:
+            with cluster.lock("a") as grant:
+                grant.sleep(0)
+            if conflicts:
+                raise conflicts.pop()
+
+        work()
+
+    with coordlib.local() as cluster:
+        asyncio.run(main())

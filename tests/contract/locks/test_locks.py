@@ -268,7 +268,7 @@ def test_on_lost_is_called_when_the_cluster_object_is_closed_inside_a_block() ->
         pytest.raises(coordlib.ClusterClosed),
         cluster.lock("a", on_lost=lambda grant: is_lost.set()),
     ):
-        cluster.close()
+        cluster.close(timeout=0)
         assert is_lost.wait(10)
 
 
