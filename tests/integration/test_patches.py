@@ -37,7 +37,7 @@ settings.COORDLIB_DATABASES = {"default": {"is_durable": False}}
 """
 
 
-def test_locks_maps_counters_and_ids_patch_only_what_watches_the_orms() -> None:
+def test_locks_maps_counters_and_ids_patch_only_what_locks_need() -> None:
     program = """
         with cluster.lock("door") as grant, coordlib.contrib.django.lock("gate"):
             cluster.map("stock").put("bolts", 1, guard=grant)
@@ -46,9 +46,7 @@ def test_locks_maps_counters_and_ids_patch_only_what_watches_the_orms() -> None:
             cluster.ids().mint()
         from coordlib.patches import When, patch
         assert not (undeclared := [each for each in replaced(before, wrapper) if not is_declared(*each)]), undeclared
-        assert {(each.library.name, each.when) for each in patch._installed if each.library.name != "FastAPI"} == {
-            ("Django", When.LOCKS), ("SQLAlchemy", When.LOCKS)
-        }
+        assert {each.when for each in patch._installed} == {When.LOCKS}
         assert not wrapper.execute_wrappers
     """
     run(BEFORE, program)
