@@ -15,6 +15,9 @@ ids of up to 256 reserved ticks.
                                         |                  |
                           window ended: NeedsWindow   too far ahead of time: NeedsWait
 
+Minters of different names may have joined one lease, and then have the same worker. They reserve their ticks from the
+same `LeaseTicks`, and follow the latest of their clocks.
+
 Invariants: the unit of each id lies in an installed window. Within a process, the ids of one minter are strictly
 increasing, even when the window or worker changes or the clock steps back. No id is minted after `revoke()`, or from
 the parent's window in a forked child.
@@ -37,6 +40,7 @@ from coordlib import system
 from coordlib.errors import ClusterClosed, ForkedError, IdOverflow, UsageError
 from coordlib.ids.block import IdBlock
 from coordlib.ids.layout import Layout
+from coordlib.ids.ticks import LeaseTicks
 from coordlib.system import fork
 
 __all__ = ["Minter", "MinterInfo", "NeedsWait", "NeedsWindow", "local_clock_ns"]
@@ -92,6 +96,7 @@ class MinterInfo:
         worker: The worker number of the last `install()`, or None if there has been none.
         from_unit, until_unit: The start (inclusive) and the end (exclusive) of the window.
         now_unit: The current time unit on the minter's clock, which may lie outside the window.
+        shared_unit: The id time that the minters of a shared lease have reached, or 0 if the lease is not shared.
         borrowed: The number of time units that were used early.
         regressions: The number of times that the clock stepped back.
         waits: The number of times that minting had to wait for the clock.
@@ -101,6 +106,7 @@ class MinterInfo:
     from_unit: int
     until_unit: int
     now_unit: int
+    shared_unit: int
     borrowed: int
     regressions: int
     waits: int
@@ -214,6 +220,7 @@ class Minter:
         self._worker: int | None = None
         self._from_unit = 0
         self._until_unit = 0
+        self._ticks = LeaseTicks()
         # Id time is defined by this pair: unit _base_unit began when the clock read _base_ns.
         self._base_unit = 0
         self._base_ns = 0
@@ -245,7 +252,8 @@ class Minter:
                 worker=self._worker,
                 from_unit=self._from_unit,
                 until_unit=self._until_unit,
-                now_unit=0 if self._worker is None else self._unit_at(self._clock_ns()),
+                now_unit=0 if self._worker is None else max(self._unit_at(self._clock_ns()), self._ticks.now_unit),
+                shared_unit=self._ticks.now_unit,
                 borrowed=self._borrowed,
                 regressions=self._regressions,
                 waits=self._waits,
@@ -253,12 +261,17 @@ class Minter:
 
     # -- windows ---------------------------------------------------------------------------------------------
 
-    def install(self, worker: int, from_unit: int, until_unit: int, now_unit: int) -> None:
+    def install(
+        self, worker: int, from_unit: int, until_unit: int, now_unit: int, ticks: LeaseTicks | None = None
+    ) -> None:
         """
         Start minting ids as `worker` in the time window [from_unit, until_unit), abandoning any previous window.
 
         The window must have been granted exclusively to this process. The minter's clock is set to `now_unit`, or to
         `from_unit` if that is later. This does nothing after `revoke()`, or in a forked child without `on_forked`.
+
+        Args:
+            ticks: The object that all minters of this process with the same lease are given.
 
         Raises:
             UsageError: The worker number or the units are outside the range of the layout.
@@ -268,9 +281,11 @@ class Minter:
             raise UsageError(
                 f"worker {worker}, units {from_unit} to {until_unit}: not a window of the layout {layout.name!r}"
             )
-        self._run_locked(self._install, worker, from_unit, min(until_unit, layout.units_max), now_unit)
+        ticks = ticks or LeaseTicks()
+        ticks.minters.add(id(self))
+        self._run_locked(self._install, worker, from_unit, min(until_unit, layout.units_max), now_unit, ticks)
 
-    def _install(self, worker: int, from_unit: int, until_unit: int, now_unit: int) -> None:
+    def _install(self, worker: int, from_unit: int, until_unit: int, now_unit: int, ticks: LeaseTicks) -> None:
         if self._stop_reason in _STOPPED_UNTIL_RESTART:
             return
         self._stop_reason = None
@@ -279,6 +294,7 @@ class Minter:
             # Within a unit, a smaller worker number could produce smaller ids, so skip to the next unit.
             self._next_tick = self._first_unused_unit() << self._sequence_bits
         self._next_tick = max(self._next_tick, from_unit << self._sequence_bits)
+        self._ticks = ticks
         self._worker = worker
         self._from_unit = from_unit
         self._until_unit = until_unit
@@ -372,6 +388,7 @@ class Minter:
         # A thread of the parent may have held the old lock.
         self._lock = threading.RLock()
         self._is_in_step = False
+        self._ticks = LeaseTicks()
         if self._on_forked is not None and self._stop_reason not in _STOPPED_UNTIL_RESTART:
             self._stop_minting(_StopReason.AWAITS_WINDOW)
             # Start counting again. If the date was once wrong, the parent's ticks may be ahead of any window that the
@@ -441,21 +458,28 @@ class Minter:
         # This notices a fork that has bypassed Python's fork hooks, and then calls `after_fork_in_child`. It is too
         # slow to do for every id, so it is done once per chunk.
         fork.process()
-        with self._lock:
-            # With a non-reentrant lock, this call would deadlock with the call that it interrupted.
-            if self._is_in_step:
-                raise UsageError(
-                    "a signal handler or a finalizer asked for an id while it interrupted another mint: mint ids "
-                    "outside the handler"
-                )
-            self._is_in_step = True
-            try:
-                outcome = step(*arguments)
-            finally:
-                self._is_in_step = False
-            if not self._is_renewal_due:
-                return outcome
-            self._is_renewal_due = False
+        while True:
+            ticks = self._ticks
+            with ticks.lock, self._lock:
+                if ticks is not self._ticks:
+                    continue  # a new lease was installed while this thread waited
+                # With a non-reentrant lock, this call would deadlock with the call that it interrupted.
+                if self._is_in_step or ticks.is_in_step:
+                    raise UsageError(
+                        "a signal handler or a finalizer asked for an id while it interrupted another mint: mint ids "
+                        "outside the handler"
+                    )
+                try:
+                    self._is_in_step = True
+                    ticks.is_in_step = True
+                    outcome = step(*arguments)
+                finally:
+                    self._is_in_step = False
+                    ticks.is_in_step = False
+                if not self._is_renewal_due:
+                    return outcome
+                self._is_renewal_due = False
+                break
         if self._on_renewal_due is not None:
             self._on_renewal_due()
         return outcome
@@ -476,13 +500,15 @@ class Minter:
             return None
         self._drop_chunk()
         sequence_bits = self._sequence_bits
-        first_tick = max(self._next_tick, now_unit << sequence_bits)
+        first_tick = max(self._next_tick, self._ticks.next_tick, now_unit << sequence_bits)
         unit = first_tick >> sequence_bits
         problem = self._obstacle_to_unit(unit, now_unit)
         if problem is not None:
             return problem
         next_unit_tick = (unit + 1) << sequence_bits
-        end_tick = min(first_tick + _CHUNK_SIZE, next_unit_tick)  # a chunk stays within one unit
+        # Minters that share a lease take smaller chunks, so that one unit has a chunk for each of them.
+        share = max(1, (1 << sequence_bits) // max(1, len(self._ticks.minters)))
+        end_tick = min(first_tick + _CHUNK_SIZE, first_tick + share, next_unit_tick)  # a chunk stays within one unit
         # Reserve first, so that an interruption loses these ticks instead of letting them be reserved twice.
         self._reserve(first_tick, end_tick, now_unit)
         first_sequence = first_tick & ((1 << sequence_bits) - 1)
@@ -514,13 +540,18 @@ class Minter:
         if self._chunk is not _EMPTY:
             if self._chunk_unit >= now_unit:
                 # The chunk's ids are still current, so let the block start with the unused ones.
+                is_last_reserved = self._ticks.next_tick == self._next_tick
                 self._unreserve_chunk()
+                if is_last_reserved:
+                    self._ticks.next_tick = self._next_tick
             else:
                 self._drop_chunk()
         sequence_bits = self._sequence_bits
         first_tick = now_unit << sequence_bits
         if first_tick < self._next_tick:
             first_tick = self._next_tick
+        if first_tick < self._ticks.next_tick:
+            first_tick = self._ticks.next_tick
         if not self._borrows:
             # The block must lie within one unit. If it does not fit into the rest of this one, it begins with the next.
             first_unit = first_tick >> sequence_bits
@@ -573,6 +604,7 @@ class Minter:
         if last_unit > now_unit:
             previous_unit = (first_tick - 1) >> self._sequence_bits
             self._borrowed += max(0, last_unit - max(now_unit, previous_unit))
+        self._ticks.next_tick = end_tick
         self._next_tick = end_tick
 
     def _unreserve_chunk(self) -> None:
@@ -609,6 +641,12 @@ class Minter:
             self._regressions += 1
         self._latest_clock_ns = clock_ns
         now_unit = self._base_unit + (clock_ns - self._base_ns) // self._unit_ns
+        ticks = self._ticks
+        if len(ticks.minters) > 1:
+            # Otherwise a minter whose clock is behind would find the others' ticks too far ahead, and wait for ever.
+            now_unit = max(now_unit, ticks.now_unit)
+            if now_unit < self._until_unit:  # a time at which this minter cannot mint must not hold up the others
+                ticks.now_unit = now_unit
         if self._renew_at_unit is not None and now_unit >= self._renew_at_unit:
             self._renew_at_unit = None
             self._is_renewal_due = True

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from heapq import heappush, heapreplace
 from typing import Any, NamedTuple
 
-from coordlib.cbor import decode
+from coordlib.cbor import decode, encode
 from coordlib.machine.id_arguments import GeneratorLayout
 
 __all__ = ["WINDOWS_KEPT_MAX", "GeneratorState", "IdExclusion", "WorkerRecord", "decode_worker", "merge_ranges"]
@@ -32,6 +32,10 @@ class WorkerRecord(NamedTuple):
     offset: int  # the number of units by which the lease's clock is ahead of the date
     is_returned: bool  # True if the holder has given the lease up with `IdWindows.return_`
     windows: list[tuple[int, int, str]]  # up to WINDOWS_KEPT_MAX of (begin, until, owner); the last is current
+    session: int = 0  # the session that last leased or renewed it, or 0 if the workers were not pooled then
+
+    def encode(self) -> bytes:
+        return encode(tuple(self) if self.session else self[:-1])
 
     @property
     def until(self) -> int:
@@ -46,8 +50,9 @@ class WorkerRecord(NamedTuple):
 
 
 def decode_worker(record: bytes) -> WorkerRecord:
-    lease, offset, is_returned, windows = decode(record)
-    return WorkerRecord(lease, offset, is_returned, [(begin, until, owner) for begin, until, owner in windows])
+    lease, offset, is_returned, rows, *session = decode(record)
+    windows = [(begin, until, owner) for begin, until, owner in rows]
+    return WorkerRecord(lease, offset, is_returned, windows, *session)
 
 
 class IdExclusion(NamedTuple):
@@ -113,6 +118,11 @@ class GeneratorState:
         # members, but never affect the choice of worker, which depends only on `free_at`.
         # Invariant: each worker in `free_at` has an entry that is no later than its time there.
         self.heap: list[tuple[int, int]] = []
+
+    @property
+    def allowed_count(self) -> int:
+        """The number of workers that are not excluded."""
+        return self.layout.workers - self.exclusion.count_workers()
 
     def set_free_at(self, worker: int, unit: int) -> None:
         if self.exclusion.has_worker(worker):

@@ -37,7 +37,9 @@ from coordlib.machine.outcome_ledger import Ledger
 from coordlib.machine.restore_gaps import Gaps
 from coordlib.machine.table import BytesTable, Table
 
-__all__ = ["VALUE_AT", "Maps"]
+__all__ = ["LEASES_MAP", "VALUE_AT", "Maps"]
+
+LEASES_MAP: Final = b"coordlib.lease"
 
 # The header of a record has three numbers: the revision that created the key, the revision that last modified it (its
 # *mod revision*), and its version, which counts the writes since it was created.
@@ -200,7 +202,8 @@ class Maps(Kind):
         """
         Set a key that expires after `ttl_ms` or when the sending session ends, and reply with the revision.
 
-        A later write without a ttl makes the key permanent, but `add` keeps the expiry.
+        A later write without a ttl makes the key permanent, but `add` keeps the expiry. A new key in `LEASES_MAP` is
+        a lease, for which the reply is its fencing token instead.
 
         Args:
             is_new: If true, require the key to be absent, as `insert` does.
@@ -216,6 +219,8 @@ class Maps(Kind):
         self._check_put_expiring(name, key, value, ttl_ms, ends_with_session)
         session = self.context.session if ends_with_session else _NO_SESSION
         self.change({name: {key: _ValueWithExpiry(value, ttl_ms, session)}})
+        if is_new and name == LEASES_MAP:
+            return (self.context.take_lease_token(),)
         return (self.context.index,)
 
     @command(44, KeyRole.CLIENT)

@@ -32,6 +32,36 @@ def test_cluster_objects_with_the_same_directory_share_a_cluster_that_outlives_t
         assert worker.map("m")["k"] == 1
 
 
+@pytest.mark.parametrize(
+    ("has_snapshot", "shards"), [(True, 1), (False, 1), pytest.param(True, 2, marks=pytest.mark.slow)]
+)
+def test_tokens_rise_after_the_directory_has_been_put_back_or_lost(
+    tmp_path: Path, has_snapshot: bool, shards: int
+) -> None:
+    data = tmp_path / "data"
+    settings = {"COORDLIB_LOCAL_DIR": str(data), "COORDLIB_ISOLATION": "thread", "COORDLIB_SHARDS": str(shards)}
+
+    def take_tokens() -> list[int]:
+        with coordlib.Cluster.from_env(settings) as cluster:
+            tokens = []
+            for name in "abcd":
+                with cluster.lock(name) as grant:
+                    tokens.append(grant.token)
+            lease = cluster.lease("import")
+            held = lease.acquire(ttl=60)
+            assert held is not None
+            lease.release(held.key)
+            return [*tokens, held.token]
+
+    take_tokens()
+    shutil.copytree(data, tmp_path / "snapshot", ignore=shutil.ignore_patterns("*.sock"))
+    before = take_tokens()
+    shutil.rmtree(data)
+    if has_snapshot:
+        shutil.copytree(tmp_path / "snapshot", data)
+    assert all(old < new < 2**53 for old, new in zip(before, take_tokens(), strict=True))
+
+
 def test_the_status_command_works_while_no_application_is_running(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, Self, TypeVar, cast
 
 from coordlib.api.base import Node, ask_gen
-from coordlib.api.ids.windows import WINDOW_MS_MAX, WindowKeeper, layout_of, replicated_fields
+from coordlib.api.ids.windows import WINDOW_MS_MAX, HeldLeases, WindowKeeper, layout_of, replicated_fields
 from coordlib.config.model import milliseconds
 from coordlib.databases.django.migrations import deconstruct_default
 from coordlib.errors import (
@@ -106,7 +106,7 @@ class _IdsBase:
             # This also happens if the clock has stepped back by more than the request timeout.
             raise Overloaded(
                 f"ids {self.name!r} are requested faster than the layout {self.layout.name!r} allows; no "
-                "id was minted. Mint more slowly, or spread the load over several generators"
+                "id was minted. Mint more slowly, or spread the load over several processes"
             )
 
     # -- taking over from another system's generator
@@ -151,7 +151,7 @@ class _IdsBase:
 
 class Ids(_IdsBase):
     """
-    A thread-safe generator of positive 64-bit ids, which are unique across the cluster for the generator's name.
+    A thread-safe generator of positive 64-bit ids, which are unique across the cluster's names with one layout.
 
     Get a generator from `Cluster.ids`::
 
@@ -170,12 +170,13 @@ class Ids(_IdsBase):
     new window, usually with a different worker number.
     """
 
-    def __init__(self, node: Node, name: str, layout: Layout, window_ms: int) -> None:
+    def __init__(self, node: Node, name: str, layout: Layout, window_ms: int, leases: HeldLeases) -> None:
         keeper = WindowKeeper(
             node,
             name,
             layout,
             window_ms,
+            leases,
             clock_ns=nanosecond_clock(),
             fast_clock_ns=time.monotonic_ns,
             run_in_background=node.run_in_background,
@@ -209,7 +210,7 @@ class Ids(_IdsBase):
             Overloaded: The threads of this process requested ids faster than the layout allows.
             ClusterClosed: The cluster was closed.
             UsageError: The call came from a signal handler or finaliser that interrupted another call on this
-                generator.
+                generator, or on one that has the same worker number.
         """
         return self._minter.mint()
 
@@ -289,12 +290,13 @@ class AsyncIds(_IdsBase):
     The generator is also an infinite asynchronous iterator, so `async for number in ids` works.
     """
 
-    def __init__(self, node: Node, name: str, layout: Layout, window_ms: int) -> None:
+    def __init__(self, node: Node, name: str, layout: Layout, window_ms: int, leases: HeldLeases) -> None:
         keeper = WindowKeeper(
             node,
             name,
             layout,
             window_ms,
+            leases,
             clock_ns=nanosecond_clock(),
             fast_clock_ns=time.monotonic_ns,
             run_in_background=node.run_in_background,
@@ -347,6 +349,7 @@ class Generators:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._generators: dict[str, Any] = {}  # either all Ids or all AsyncIds
+        self._leases = HeldLeases()
         self._is_closed = False
 
     def get(self, kind: type[AnyIds], name: str, layout: Layout | None, window: float) -> AnyIds:
@@ -362,7 +365,7 @@ class Generators:
             raise UsageError(f"layout must be a coordlib.ids.Layout; got {layout!r}")
         ids = self._generators.get(name) if isinstance(name, str) else None  # the constructor rejects other names
         if ids is None:
-            created = kind(self._node, name, layout or DEFAULT, window_ms)
+            created = kind(self._node, name, layout or DEFAULT, window_ms, self._leases)
             ids = self._generators.setdefault(name, created)  # another thread may have been faster
             if self._is_closed:
                 ids._keeper.revoke()

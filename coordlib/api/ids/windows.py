@@ -32,6 +32,7 @@ from coordlib.errors import (
 )
 from coordlib.ids.layout import LAYOUTS, Layout
 from coordlib.ids.minter import Minter, NeedsWait, NeedsWindow
+from coordlib.ids.ticks import LeaseTicks
 from coordlib.machine import commands
 from coordlib.machine.id_arguments import GeneratorLayout
 from coordlib.machine.id_replies import LeasedWindow
@@ -39,7 +40,7 @@ from coordlib.machine.ids import IdWindows
 from coordlib.operations.request import FOREVER_MS, Join, OpGen, Request, wake_all
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["WINDOW_MS_MAX", "WindowKeeper", "layout_of", "replicated_fields"]
+__all__ = ["WINDOW_MS_MAX", "HeldLeases", "WindowKeeper", "layout_of", "replicated_fields"]
 
 log = logging.getLogger("coordlib")
 
@@ -109,6 +110,26 @@ def layout_of(stored: GeneratorLayout) -> Layout:
     )
 
 
+class HeldLeases:
+    """
+    The ticks of the latest lease of each worker that the generators of one cluster object have held.
+
+    The cluster can grant one lease to several names of a session, and their minters must then share its ticks. A forked
+    child has its own session, so it is never granted a lease that it has inherited here.
+    """
+
+    def __init__(self) -> None:
+        self._by_worker: dict[tuple[tuple[int, ...], int], dict[int, LeaseTicks]] = {}  # each by lease number
+
+    def ticks_of(self, layout: Layout, worker: int, lease: int) -> LeaseTicks:
+        """Return the ticks of a lease that has just been granted."""
+        by_lease = self._by_worker.setdefault((replicated_fields(layout), worker), {})
+        for number in list(by_lease):
+            if number < lease:  # only a worker's newest lease can be joined
+                by_lease.pop(number, None)
+        return by_lease.setdefault(lease, LeaseTicks())
+
+
 class WindowKeeper:
     """
     The owner of one generator's lease, and of the `Minter` that produces its ids for all threads or tasks.
@@ -118,6 +139,7 @@ class WindowKeeper:
 
     Args:
         window_ms: The length to which windows may grow.
+        leases: The object that all generators of `node` share.
         clock_ns: The monotonic clock with which the time in the ids advances.
         fast_clock_ns: A cheaper clock, which the minter reads for every id.
         run_in_background: A function that runs an operation in the background, and raises if the node is closed.
@@ -131,6 +153,7 @@ class WindowKeeper:
         name: str,
         layout: Layout,
         window_ms: int,
+        leases: HeldLeases,
         *,
         clock_ns: Callable[[], int],
         fast_clock_ns: Callable[[], int] | None = None,
@@ -145,6 +168,7 @@ class WindowKeeper:
         self._first_window_ms = max(shortest_ms, min(FIRST_WINDOW_MS, window_ms))
         self._window_ms_max = max(shortest_ms, window_ms)
         self._last_window_ms = self._first_window_ms  # the length that the next renewal doubles
+        self._leases = leases
         self._run_in_background = run_in_background
         self.minter = Minter(
             layout,
@@ -316,7 +340,8 @@ class WindowKeeper:
         id_unit = min(minter_state.now_unit, minter_state.until_unit)
         self._latest_end_unit = max(self._latest_end_unit, lease.until_unit)
         self._lease = lease
-        self.minter.install(lease.worker, lease.from_unit, lease.until_unit, max(date_unit, id_unit))
+        ticks = self._leases.ticks_of(self.layout, lease.worker, lease.number)
+        self.minter.install(lease.worker, lease.from_unit, lease.until_unit, max(date_unit, id_unit), ticks)
         log.debug(
             "ids %r: worker %d",
             self.name,
@@ -345,7 +370,8 @@ class WindowKeeper:
             IdLeaseExpired: Even the second request did not extend the window far enough.
             NotHolder: The lease has ended.
         """
-        previous_end_unit = self._latest_end_unit
+        # The window must also reach beyond the ticks of the other names that share the lease.
+        previous_end_unit = max(self._latest_end_unit, self.minter.info().shared_unit)
         wanted_ms = window_ms
         for _attempt in range(2):
             # Send id time, from which the cluster extends the window if the date has fallen far behind it.

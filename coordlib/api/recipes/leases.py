@@ -4,7 +4,7 @@ Leases: exclusive claims that outlive the process that acquired them. `Cluster.l
 A held lease is one *entry* with a ttl in the map "coordlib.lease". The entry is stored under the name of the lease. Its
 value is a random string, which the API calls the lease's *key*, and which proves that a caller is the holder.
 
-Acquiring inserts the entry. The revision of that write is the fencing token. Extending and releasing are
+Acquiring inserts the entry. The reply to that write is the fencing token. Extending and releasing are
 compare-and-set operations on the value, so the key of an earlier holder cannot affect a later one.
 
 Source: the same scheme as Redis's `SET name key NX PX ttl`, with the tokens of Kleppmann, "How to do distributed
@@ -34,7 +34,7 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.machine import commands
-from coordlib.machine.maps import Maps
+from coordlib.machine.maps import LEASES_MAP, Maps
 from coordlib.operations.aio import running_loop
 from coordlib.operations.pool import clean_up
 from coordlib.operations.request import OpGen, Request, start
@@ -43,7 +43,7 @@ from coordlib.wire.messages import RequestKind
 
 __all__ = ["AsyncLease", "Lease", "LeaseGrant"]
 
-_MAP: Final = "coordlib.lease"
+_MAP: Final = LEASES_MAP.decode()
 
 
 class LeaseGrant(NamedTuple):
@@ -105,7 +105,7 @@ class _LeaseBase:
         request = Request(RequestKind.COMMAND, body, node.clock() + node.request_timeout_ms)
         try:
             reply = yield request
-            (revision,) = commands.decode_reply(reply)
+            (token,) = commands.decode_reply(reply)
         except KeyExists:
             return None
         except DefiniteError:  # nothing was written, so there is nothing to undo
@@ -114,7 +114,7 @@ class _LeaseBase:
             # The lease may have been granted, but the caller will never have its key.
             start(node, _undo_acquire_gen(request, place, value))
             raise
-        return LeaseGrant(key, Token(revision))
+        return LeaseGrant(key, Token(token))
 
     def _extend_gen(self, key: str, ttl: float) -> OpGen[None]:
         value = _encode_lease_key(key)

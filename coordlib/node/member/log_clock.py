@@ -98,6 +98,11 @@ class LogClock:
         """Record that a voter's wall clock showed `wall_ms` at approximately the monotonic time `now_ms`."""
         self._walls[voter] = wall_ms - now_ms
 
+    def wall_ms(self, now_ms: int) -> int | None:
+        """Return the time that a quorum of the wall clocks has reached, or all those known if they are fewer."""
+        walls = sorted(self._walls.values())[-self._quorum :]
+        return now_ms + walls[0] if walls else None
+
     def corrected(self, date_offset_ms: int) -> int:
         """
         Return the offset to add to the cluster's elapsed time to obtain wall-clock time.

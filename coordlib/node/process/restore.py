@@ -69,12 +69,9 @@ __all__ = [
     "skip_ahead",
 ]
 
-# These four constants convert the time of a restore into the numbers from which the new cluster continues. They must
-# never change, because a later restore must produce higher numbers than an earlier one. A fencing token consists of a
-# 15-bit *restore epoch*, which is the day of the restore, and a 48-bit counter of the locks that have been granted.
-EPOCH_MS: Final = 24 * 60 * 60 * 1000  # 15 bits of restore epochs last until 2114
-GRANTS_PER_MS: Final = 1 << 20  # a day's worth uses a third of the 48-bit counter's range
-ENTRIES_PER_MS: Final = 100  # a log index has 48 bits, which last until about the same year
+# These constants convert the time of a restore into the numbers from which the new cluster continues. They must never
+# change, because a later restore must produce higher numbers than an earlier one.
+ENTRIES_PER_MS: Final = 100  # a log index has 48 bits, which last until 2114
 EVENTS_PER_MS: Final = 1000  # keeps positions below 2**53, so JavaScript can represent them
 
 SLACK_MS: Final = 60_000
@@ -356,10 +353,8 @@ def skip_ahead(machine: Machine, now_ms: int, not_before_ms: int = 0) -> None:
     _expire_sessions_and_set_date(machine, index, restore_ms)
     transactions.advance(transaction_ms)
 
-    # Skip fencing tokens.
-    locks = machine.kind(Locks)
-    day, within_day_ms = divmod(age_ms, EPOCH_MS)
-    locks.epoch, locks.grants = max((locks.epoch, locks.grants), (day, within_day_ms * GRANTS_PER_MS))
+    # Skip the fencing tokens of locks. Those of leases follow the log index.
+    machine.kind(Locks).skip_as_restored(age_ms)
 
     # Skip ids. The original's ids may have run ahead of the date by `lead_ms`, and it may have granted one more window.
     ids = machine.kind(IdWindows)

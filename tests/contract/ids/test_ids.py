@@ -167,6 +167,33 @@ def test_each_process_has_its_own_worker() -> None:
         assert leased(cluster, "t") == 1
 
 
+def test_names_with_one_layout_have_a_worker_each_while_there_are_plenty() -> None:
+    with coordlib.local() as cluster:
+        generators = [cluster.ids(name) for name in ("orders", "refunds")]
+        minted = [ids.mint() for _ in range(1000) for ids in generators]
+        assert len(set(minted)) == len(minted)
+        assert generators[0].worker != generators[1].worker
+
+
+@pytest.mark.parametrize("layout", [TINY, Layout(time_bits=41, sequence_bits=6, worker_bits=1, on_overflow="wait")])
+def test_more_names_than_workers_mint_different_ids_in_all_threads_and_processes(layout: Layout) -> None:
+    with coordlib.local() as cluster, client_of(cluster) as client:
+        generators = [each.ids(f"table {n}", layout=layout) for each in (cluster, client) for n in range(5)]
+        minted: dict[object, list[int]] = {ids: [] for ids in generators}
+
+        waiting = list(generators)
+
+        def mint() -> None:
+            ids = waiting.pop()
+            for _ in range(50):
+                minted[ids] += [ids.mint(), *ids.mint_many(3), ids.mint()]
+
+        in_threads(len(generators), mint)
+        assert all(numbers == sorted(numbers) for numbers in minted.values())
+        assert len({number for numbers in minted.values() for number in numbers}) == 10 * 250
+        assert generators[4].inspect(minted[generators[4]][0]).node == LOCAL_OWNER
+
+
 def test_closing_an_async_cluster_releases_its_windows() -> None:
     with coordlib.local() as cluster:
 

@@ -261,12 +261,37 @@ async def _restart_all(nemesis: Nemesis) -> Effect:
 
 
 async def _upgrade(nemesis: Nemesis) -> Effect:
-    """Perform a rolling upgrade to the current build. If the hosts are already upgraded, roll them back instead."""
+    """
+    Perform a rolling upgrade to the current build, after one that stops short of the last member and is rolled back.
+
+    Upgraded members cannot be rolled back, so later calls move only the clients from one build to the other.
+    """
     fleet = nemesis.fleet
-    is_upgrade = CURRENT_BUILD not in fleet.builds.values()
-    build = CURRENT_BUILD if is_upgrade else fleet.first_build
+    names = nemesis.rng.sample(list(fleet.builds), len(fleet.builds))
     await _fill_history(nemesis, writes=2 * HISTORY_MAPS)
-    for name in nemesis.rng.sample(list(fleet.builds), len(fleet.builds)):
+    if fleet.builds[fleet.members[0]] == CURRENT_BUILD:
+        clients = [name for name in names if name not in fleet.members]
+        for name in clients:
+            is_current = fleet.builds[name] == CURRENT_BUILD
+            await _change_build(nemesis, [name], fleet.first_build if is_current else CURRENT_BUILD)
+        return Effect(bool(clients), {"clients upgraded or rolled back": len(clients)})
+    last_member = nemesis.rng.choice(fleet.members)
+    others = [name for name in names if name != last_member]
+    await _change_build(nemesis, others, CURRENT_BUILD)
+    restored = await _change_build(nemesis, others, fleet.first_build)
+    upgraded = await _change_build(nemesis, names, CURRENT_BUILD)
+    counts = {
+        "members rolled back": restored - 1,
+        "members upgraded": upgraded,
+        "equal states with a full history": await _compare_states(fleet),
+    }
+    return Effect(restored == upgraded == len(fleet.members) and all(counts.values()), counts)
+
+
+async def _change_build(nemesis: Nemesis, names: list[str], build: str) -> int:
+    """Restart these hosts with `build`, one at a time. Return the number of members that run it afterwards."""
+    fleet = nemesis.fleet
+    for name in names:
         await _shut_down(fleet, name)
         fleet.builds[name] = build
         await fleet.restart(name)
@@ -275,11 +300,7 @@ async def _upgrade(nemesis: Nemesis) -> Effect:
                 await fleet.await_write(writer)
         await _fill_history(nemesis, writes=10)
         await asyncio.sleep(MIXED_SECONDS)
-    replaced = sum(member.build == build for member in fleet.member_processes.values())
-    counts = {"members upgraded" if is_upgrade else "members rolled back": replaced}
-    if is_upgrade:
-        counts["equal states with a full history"] = await _compare_states(fleet)
-    return Effect(replaced == len(fleet.members) and all(counts.values()), counts)
+    return sum(member.build == build for member in fleet.member_processes.values())
 
 
 async def _fill_history(nemesis: Nemesis, writes: int) -> None:
@@ -763,7 +784,7 @@ FAULTS: Final = {
         Fault("pause-member", NODES, "pause a member, whose application must keep working", _pause_member),
         Fault("pause-application", NODES, "pause an application, but not its member", _pause_application),
         Fault("restart-all", NODES, "restart all members gracefully, at once or one by one", _restart_all),
-        Fault("upgrade", NODES, "with --from: alternate between rolling upgrades and rollbacks", _upgrade),
+        Fault("upgrade", NODES, "with --from: upgrade, with a rollback before the last member", _upgrade),
         Fault("operate", NODES, "transfer leadership, then take a backup", _operate),
         Fault("fsync", NODES, "every fsync of a member fails with EIO", _fsync, SHIM),
         Fault("slow-fsync", NODES, "every fsync takes up to 0.4 s longer", _slow_fsync, SHIM),

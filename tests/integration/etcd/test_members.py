@@ -69,6 +69,14 @@ def test_a_member_whose_port_is_taken_listens_at_another_one(etcd_url: str, capl
             until(lambda: f"another process listens at {taken}" in caplog.text)
 
 
+def test_tokens_continue_from_the_date_if_the_log_is_lost(etcd_url: str) -> None:
+    tokens = []
+    for url in (etcd_url, f"{etcd_url}-empty"):
+        with Cluster("shop", log=url, secret=SECRET, isolation="thread") as cluster, cluster.lock("report") as grant:
+            tokens.append(grant.token)
+    assert tokens[0] < tokens[1]
+
+
 def test_a_member_does_not_start_at_an_address_of_another_machine(etcd_url: str) -> None:
     with pytest.raises(StartError, match="does not belong to this machine"):
         Cluster("shop", log=etcd_url, secret=SECRET, bind="tcp://192.0.2.1:7400", isolation="thread").start()

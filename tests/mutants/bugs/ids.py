@@ -12,13 +12,13 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.machine.ids:IdWindows.lease",
-                "begin = max(now, previous_until, wanted.unit_at(self.floor_ms), generator.exclusion.floor)",
-                "begin = _mutant_hit(max(now, wanted.unit_at(self.floor_ms), generator.exclusion.floor))",
+                "        begin = choice.begin\n",
+                "        begin = _mutant_hit(self._earliest_begin(generator, now))\n        previous_until = 0\n",
             ),
             Edit(
-                "coordlib.machine.ids:IdWindows._choose_worker",
-                "earliest.free_at <= now:",
-                "(earliest.free_at <= now or _mutant_hit()):",
+                "coordlib.machine.id_pools:WorkerPool._find_free",
+                "pooled.held_until <= now and",
+                "(pooled.held_until <= now or _mutant_hit()) and",
             ),
         ],
     ),
@@ -82,8 +82,20 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.ids.minter:Minter._next_chunk",
-                "first_tick = max(self._next_tick, now_unit << sequence_bits)",
+                "first_tick = max(self._next_tick, self._ticks.next_tick, now_unit << sequence_bits)",
                 "first_tick = _mutant_hit(now_unit << sequence_bits)",
+            )
+        ],
+    ),
+    Mutant(
+        "names-of-one-lease-count-separately",
+        "two names of a process have the same worker, and mint the same ids",
+        unit_test("ids/test_shared_leases.py", "test_no_id_is_minted_under_two_names"),
+        [
+            Edit(
+                "coordlib.ids.minter:Minter._reserve",
+                "self._ticks.next_tick = end_tick",
+                "_mutant_hit()",
             )
         ],
     ),

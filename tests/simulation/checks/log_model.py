@@ -14,6 +14,7 @@ from coordlib.config.model import Timing
 from coordlib.errors import ConditionFailed, CoordError, NotHolder, QuotaExceeded
 from coordlib.machine import commands
 from coordlib.machine.consequences import Applied, LockGranted, SessionEnded, SessionOpened
+from coordlib.machine.id_arguments import DEFAULT_EPOCH_MS
 from coordlib.machine.ids import IdWindows
 from coordlib.machine.limits import Limits
 from coordlib.machine.lock_records import Terms
@@ -33,6 +34,7 @@ from tests.simulation.checks.marks import Marks
 
 __all__ = ["LogModel", "Observed", "parts_of"]
 
+_PLAUSIBLE_DATE_MS_MAX: Final = 3_100_000_000_000  # in 2068
 _ID_OPCODES: Final = frozenset(number for number, command in commands.COMMANDS.items() if command.kind is IdWindows)
 
 
@@ -90,6 +92,7 @@ class LogModel:
         self.services: dict[tuple[str, int], None] = {}  # keyed by (service name, session)
         self.has_services_changed = False  # whether the last command changed `services`
         self._token = 0
+        self._continued_term = 0  # of the last entry that continued the tokens
         self.windows = _Windows(marks, limits)
 
     @property
@@ -114,8 +117,9 @@ class LogModel:
             if isinstance(consequence, SessionOpened):
                 self._sessions.add(consequence.session)
         opcode = args[0]
+        self._check_continuation(entry, args)
         if opcode in _ID_OPCODES:
-            self.windows.apply(entry.index, args, applied.reply)
+            self.windows.apply(entry.index, session, args, applied.reply)
             return set()
         if commands.is_success(applied.reply):
             if opcode in (Locks.acquire.number, Locks.claim.number):
@@ -179,6 +183,15 @@ class LogModel:
                 self._marks.hit("lock_handed_over")
                 self._grant(entry.index, consequence.lock, consequence.session, consequence.sequence, consequence.token)
         return ended if opcode == Sessions.expire.number else set()
+
+    def _check_continuation(self, entry: Entry, args: list[Any]) -> None:
+        """Check that, once a leader has continued the tokens from the date, every later one does so first."""
+        if args[0] == Locks.continue_tokens.number:
+            self._continued_term = entry.term
+            if DEFAULT_EPOCH_MS <= args[1] <= _PLAUSIBLE_DATE_MS_MAX:
+                self._token = max(self._token, (args[1] - DEFAULT_EPOCH_MS) * 100)
+        elif self._continued_term not in (0, entry.term):
+            raise Violation("fencing token", f"entry {entry.index} precedes the continuation of term {entry.term}")
 
     def _must_execute(self, index: int, session: int, sequence: int, applied: Applied) -> bool:
         """
@@ -254,7 +267,8 @@ class LogModel:
 class _Lease:
     """A lease that lets a process mint ids with one worker number for a limited time."""
 
-    def __init__(self, number: int, begin: int, until: int, offset: int) -> None:
+    def __init__(self, number: int, begin: int, until: int, offset: int, session: int) -> None:
+        self.session = session
         self.number = number
         self.begin = begin
         self.until = until
@@ -277,24 +291,28 @@ class _Windows:
         # name -> (time bits, sequence bits, worker bits, unit in ms, epoch in ms, bit order)
         self._layouts: dict[bytes, tuple[int, ...]] = {}
         self._leases: dict[bytes, dict[int, _Lease]] = {}
+        self._is_pooled = False
+        self.overbooked: set[tuple[tuple[int, ...], int]] = set()  # (layout, worker) that two leases held at once
         self._excluded_workers: dict[bytes, set[int]] = {}
         self._floor_units: dict[bytes, int] = {}  # set by exclusions
         self._number = 0
         self._floor_ms = 0
 
-    def apply(self, index: int, args: list[Any], reply: bytes) -> None:
+    def apply(self, index: int, session: int, args: list[Any], reply: bytes) -> None:
         """Apply an id generator's command to the model, and check the state machine's reply."""
         opcode, error = args[0], commands.error_reply(reply)
         results = commands.decode_reply(reply) if error is None else []
         if opcode == IdWindows.lease.number:
             if error is None:
-                self._check_grant(index, args[1], args[2], args[3], results)
+                self._check_grant(index, session, args[1], args[2], args[3], results)
             elif isinstance(error, QuotaExceeded) and args[1] in self._layouts:
                 self._check_exhausted(index, args[1])
         elif opcode == IdWindows.exclude.number:
             self._check_exclusion(index, args, error)
         elif opcode in (IdWindows.renew.number, IdWindows.return_.number):
-            self._check_holder_request(index, args, error, results)
+            self._check_holder_request(index, session, args, error, results)
+        elif opcode == IdWindows.pool_workers.number:
+            self._is_pooled = True
         elif opcode == IdWindows.skip.number:
             if error is None:
                 self._skip(floor_ms=args[1])
@@ -361,21 +379,34 @@ class _Windows:
             self._excluded_workers.setdefault(name, set()).update(workers)
             self._floor_units[name] = max(old_floor, floor)
 
-    def _check_grant(self, index: int, name: bytes, fields: list[int], window_ms: int, results: list[Any]) -> None:
+    def _check_grant(
+        self, index: int, session: int, name: bytes, fields: list[int], window_ms: int, results: list[Any]
+    ) -> None:
         worker, number, begin, until, now_unit, epoch_ms = results
         layout = self._layouts.setdefault(name, (*fields[:4], epoch_ms, fields[5]))
         leases = self._leases.setdefault(name, {})
         last = leases.get(worker)
         now = self._unit(name, self._date_ms)
         earliest = max(self._unit(name, self._floor_ms), self._floor_units.get(name, 0))
+        relatives = self._relatives(name, worker)
+        joined = [lease for lease in relatives if lease.number == number]
+        rivals = [lease for lease in relatives if lease.number != number and lease.until > begin]
         wrong = ""
-        if last is not None and begin < last.until:
+        if joined and not any(lease.session == session and not lease.is_returned for lease in joined):
+            wrong = "joins a lease that its session does not hold"
+        elif rivals and self._is_pooled and (joined or self._has_free_worker(name, now)):
+            wrong = f"overlaps with lease {rivals[0].number} of another name, although the layout has a free worker"
+        elif last is not None and begin < last.until:
             wrong = f"overlaps with a window up to {last.until}"
-        elif last is not None and not last.is_free(now) and not self._is_stranded(name, last):
+        elif last is not None and not (last.is_free(now) or last.is_returned or self._is_stranded(name, last)):
             wrong = f"has a worker that lease {last.number} holds until {last.until}, {last.offset} ahead of the date"
         elif self._is_excluded(name, worker):
             wrong = "has an excluded worker"
-        elif last is None and not all(lower in leases or self._is_excluded(name, lower) for lower in range(worker)):
+        elif (
+            last is None
+            and not self._is_pooled
+            and not all(lower in leases or self._is_excluded(name, lower) for lower in range(worker))
+        ):
             wrong = "passes over an unused worker"
         elif layout != (*fields[:4], epoch_ms, fields[5]) or fields[4] not in (0, epoch_ms):
             wrong = f"has another layout: {layout}"
@@ -385,7 +416,7 @@ class _Windows:
             wrong = f"begins too early: it is {now}, and the floor is {earliest}"
         elif until - begin > max(1, window_ms // layout[3]):
             wrong = f"is longer than the requested {window_ms} ms"
-        elif number <= self._number:
+        elif number <= self._number and not joined:
             wrong = f"has an old number: the last one was {self._number}"
         if wrong:
             raise Violation(
@@ -393,8 +424,26 @@ class _Windows:
                 f"entry {index} grants worker {worker} of {name!r} from {begin} to {until} as lease {number}, "
                 f"which {wrong}",
             )
-        self._number = number
-        leases[worker] = _Lease(number, begin, until, begin - now)
+        self._number = max(self._number, number)
+        if rivals:
+            self.overbooked.add((layout, worker))
+        if joined:
+            self._marks.hit("id_lease_joined")
+        leases[worker] = _Lease(number, begin, until, joined[0].offset if joined else begin - now, session)
+
+    def _relatives(self, name: bytes, worker: int) -> list[_Lease]:
+        """Return the latest lease of `worker` under each name that has the layout of `name`."""
+        names = [other for other in self._leases if self._layouts[other] == self._layouts[name]]
+        return [self._leases[other][worker] for other in names if worker in self._leases[other]]
+
+    def _has_free_worker(self, name: bytes, now: int) -> bool:
+        """Return whether `name` may use a worker that no name holds."""
+        has_room = sum(map(len, self._leases.values())) < self._limits.id_workers_max
+        return any(
+            all(lease.is_free(now) for lease in self._relatives(name, worker))
+            for worker in range(1 << self._layouts[name][2])
+            if not self._is_excluded(name, worker) and (has_room or worker in self._leases[name])
+        )
 
     def _check_exhausted(self, index: int, name: bytes) -> None:
         leases = self._allowed_leases(name)
@@ -409,7 +458,9 @@ class _Windows:
                 f"{sorted(free)} are free at {now}",
             )
 
-    def _check_holder_request(self, index: int, args: list[Any], error: CoordError | None, results: list[Any]) -> None:
+    def _check_holder_request(
+        self, index: int, session: int, args: list[Any], error: CoordError | None, results: list[Any]
+    ) -> None:
         opcode, name, worker, number, wanted, *id_unit = args
         request = f"entry {index} ({commands.COMMANDS[opcode].name}) of lease {number} of worker {worker} of {name!r}"
         lease = self._leases.get(name, {}).get(worker)
@@ -423,8 +474,15 @@ class _Windows:
             is_due = (
                 not (lease.is_returned or lease.is_skipped or self._is_excluded(name, worker)) and now < lease.until
             )
+            rivals = [other for other in self._relatives(name, worker) if other.number != number]
+            is_contested = any(other.number > number or other.until > now for other in rivals)
             if error is None:
                 until, _ = results
+                if any(max(other.begin, lease.until) < min(other.until, until) for other in rivals):
+                    if self._is_pooled and self._has_free_worker(name, now - lease.offset):
+                        raise Violation("id window", f"{request} is extended into the window of another name")
+                    self.overbooked.add((self._layouts[name], worker))
+                lease.session = session
                 if not is_due:
                     raise Violation(
                         "id window", f"{request} is accepted at {now}, but the lease ended at {lease.until}"
@@ -438,7 +496,7 @@ class _Windows:
                         f"{request} extends it from {lease.until} to {until}, but the request was for at most {most}",
                     )
                 lease.until = until
-            elif is_due and isinstance(error, NotHolder):
+            elif is_due and not (self._is_pooled and is_contested) and isinstance(error, NotHolder):
                 raise Violation(
                     "id window", f"{request} is refused at {now}, but it lasts until {lease.until}: {error}"
                 )

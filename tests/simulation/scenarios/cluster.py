@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from coordlib.config.model import Timing, Tuning
 from coordlib.errors import CoordError
+from coordlib.machine.locks import Locks
 from coordlib.node.client.kernel import ClientKernel
 from coordlib.node.network.links import Links
 from coordlib.storage.base import DiskIdentity
@@ -50,7 +51,7 @@ TURNS_MAX: Final = 60
 ROUNDS_MAX: Final = 400
 STEP_MS_MAX: Final = 10
 ELECTION_TIMEOUTS_MS: Final = (320, 360, 400, 440, 480, 520, 560)
-_WALL_MS: Final = 1_700_000_000_000
+_WALL_MS: Final = 1_800_000_000_000
 _OPERATIONS: Final = {"write": "pwrite", "fsync": "datasync", "directory-sync": "sync_directory"}
 """Maps the names of disk operations in scenarios to their names in `SimulatedFileSystem`, where the two differ."""
 FORBIDDEN_COUNTERS: Final = ("conflicts_with_committed", "two_leaders", "malformed", "acknowledged_entries_lost")
@@ -185,6 +186,12 @@ class ScriptedMember(_ScriptedProcess, MemberProcess):
         super().__init__(cluster, name, disk, bootstrap=bootstrap, is_damaged=name in cluster.damaged)
         cluster.damaged.discard(name)
         self.client = ScriptedClient(cluster, name, [cluster.members[name]], has_session=cluster.has_sessions)
+        if not cluster.continues_tokens:
+            # Behave as in the middle of an upgrade, so that a log has only the entries that its script has caused.
+            is_known_to_all = self.kernel.profiles.is_known_to_all
+            self.kernel.profiles.is_known_to_all = lambda machine, command: (  # type: ignore[method-assign]
+                machine.decode(command)[0] is not Locks.continue_tokens and is_known_to_all(machine, command)
+            )
 
     def _draw_election_timeout(self, low: int, high: int) -> int:
         timeouts = self.cluster.election_timeouts.get(self.name)
@@ -288,6 +295,7 @@ class ScriptedCluster(ScriptedNetwork):
         segment_size_bytes: int = 64 * 1024,
         chunk_size_bytes: int = 256 * 1024,
         has_sessions: bool = False,
+        continues_tokens: bool = False,
     ) -> None:
         super().__init__(
             len(names),
@@ -317,6 +325,7 @@ class ScriptedCluster(ScriptedNetwork):
         self.allowed_counters: set[str] = set()  # exceptions to FORBIDDEN_COUNTERS
         self.unsynced_data = "lose"  # in a power cut: lose, keep or tear
         self.has_sessions = has_sessions
+        self.continues_tokens = continues_tokens
 
     def __enter__(self) -> ScriptedCluster:
         logger = logging.getLogger("coordlib")

@@ -161,6 +161,7 @@ COMMANDS: dict[commands.Command[...], bytes] = {
     Locks.seize: Locks.seize.encode(b"lock"),
     Locks.revoke: Locks.revoke.encode(b"lock"),
     Locks.tidy: Locks.tidy.encode(),
+    Locks.continue_tokens: Locks.continue_tokens.encode(1_800_000_000_000),
     Maps.put: Maps.put.encode_guarded((b"lock", 1), b"m", b"k", b"v"),
     Maps.insert: Maps.insert.encode(b"m", b"k", b"v"),
     Maps.setdefault: Maps.setdefault.encode(b"m", b"k", b"v"),
@@ -179,6 +180,7 @@ COMMANDS: dict[commands.Command[...], bytes] = {
     IdWindows.renew: IdWindows.renew.encode(b"orders", 0, 1, 10_000),
     IdWindows.return_: IdWindows.return_.encode(b"orders", 0, 1, 5),
     IdWindows.skip: IdWindows.skip.encode(1_800_000_000_000),
+    IdWindows.pool_workers: IdWindows.pool_workers.encode(),
     IdWindows.exclude: IdWindows.exclude.encode(b"orders", LAYOUT, 5, [(2, 4)]),
     Transactions.decide: Transactions.decide.encode(
         NONCE,

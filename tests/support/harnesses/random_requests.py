@@ -208,6 +208,7 @@ ARGUMENTS: dict[Declared[..., Any], Callable[[RandomRequests], list[Any]]] = {
     Locks.seize: lambda r: [r.name()],
     Locks.revoke: lambda r: [r.name()],
     Locks.tidy: lambda r: [],
+    Locks.continue_tokens: lambda r: [r.one(0, 1_800_000_000_000, r.date_ms())],
     Maps.put: lambda r: [r.map(), r.key(), r.value()],
     Maps.insert: lambda r: [r.map(), r.key(), r.value()],
     Maps.setdefault: lambda r: [r.map(), r.key(), r.value(), r.ttl_ms()],
@@ -226,6 +227,7 @@ ARGUMENTS: dict[Declared[..., Any], Callable[[RandomRequests], list[Any]]] = {
     IdWindows.renew: lambda r: [*r.lease(), r.duration_ms(), r.unit()],
     IdWindows.return_: lambda r: [*r.lease(), r.unit()],
     IdWindows.skip: lambda r: [r.one(0, 0, 0, 0, 0, r.date_ms())],
+    IdWindows.pool_workers: lambda r: [],
     IdWindows.exclude: lambda r: r.exclusion(),
     Transactions.decide: lambda r: [
         r.one(r.new_gtid(), r.gtid(), b""),

@@ -14,7 +14,7 @@ import pytest
 
 import coordlib
 from coordlib.api.ids.generators import _IdsBase
-from coordlib.api.ids.windows import AHEAD_MS, FIRST_WINDOW_MS, WINDOW_MS_MAX, WindowKeeper
+from coordlib.api.ids.windows import AHEAD_MS, FIRST_WINDOW_MS, WINDOW_MS_MAX, HeldLeases, WindowKeeper
 from coordlib.cbor import decode, encode
 from coordlib.ids.layout import DEFAULT, Layout
 from coordlib.ids.minter import NeedsWait
@@ -42,6 +42,7 @@ class ScriptedIds(_IdsBase):
             NAME.decode(),
             layout,
             window_ms,
+            HeldLeases(),
             clock_ns=lambda: self.now_ms * 1_000_000,
             run_in_background=self._start_operation,
         )

@@ -133,6 +133,8 @@ def test_only_the_leaders_own_commands_are_internal() -> None:
         MemberRegistry.record_endpoint,
         MemberRegistry.settle,
         Locks.tidy,
+        Locks.continue_tokens,
+        IdWindows.pool_workers,
         Maps.tidy,
         Streams.tidy,
         Streams.introduce,

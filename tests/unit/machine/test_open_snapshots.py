@@ -106,6 +106,7 @@ SITUATIONS: dict[str, Situation] = {
     "a lock is revoked": lambda s: (s.quiet, Locks.revoke.encode(b"desk")),
     "a multilock queues": lambda s: (s.quiet, Locks.claim.encode([b"door", b"free"])),
     "a delay ends": lambda s: (0, Locks.tidy.encode()),
+    "tokens continue from the date": lambda s: (0, Locks.continue_tokens.encode(1_800_000_000_000)),
     "a key is put": lambda s: (s.quiet, Maps.put.encode(b"many", b"new", b"v")),
     "a key is put again": lambda s: (s.quiet, Maps.put.encode(b"many", b"0", b"new")),
     "the first key of a map is put": lambda s: (s.quiet, Maps.put.encode(b"new", b"0", b"v")),
@@ -134,6 +135,7 @@ SITUATIONS: dict[str, Situation] = {
     "a lease is renewed": lambda s: (s.holder, IdWindows.renew.encode(b"orders", 1, 2, 5000)),
     "a lease is returned": lambda s: (s.holder, IdWindows.return_.encode(b"orders", 1, 2, 1_000_012)),
     "ids are excluded": lambda s: (s.quiet, IdWindows.exclude.encode(b"orders", IDS, 5, [(0, 1)])),
+    "workers are pooled": lambda s: (0, IdWindows.pool_workers.encode()),
     "ids skip time": lambda s: (s.quiet, IdWindows.skip.encode(1_100_000)),
     "a transaction moves the last key, and gives a lock back": lambda s: (
         s.holder,

@@ -5,7 +5,8 @@ Each id contains a worker number, which the minting process leases from the clus
 another process takes over that number. To force frequent takeovers, the workload uses few worker numbers and short
 leases.
 
-Each process records its ids in a separate file, as 8-byte integers. Within a file, the ids must increase. To
+Each process mints under several names with one layout, and records each name's ids in a separate file, as 8-byte
+integers. Within a file, the ids must increase. To
 save memory, the check groups consecutive ids into ranges. Ranges with the same worker number must not overlap.
 """
 
@@ -32,6 +33,7 @@ from tests.faults.rig.workloads.base import ERROR_PAUSE_SECONDS, UnderFaults, Ve
 
 __all__ = ["Work", "compare", "verify"]
 
+NAMES: Final = ("hunted", "chased", "tracked")
 WINDOW_SECONDS: Final = 2.0
 BATCH_MAX: Final = 4000
 CHILD_BLOCKS: Final = 200
@@ -58,7 +60,8 @@ class Work(base.Work):
         layout = Layout(
             time_bits=41, sequence_bits=12, worker_bits=_worker_bits(self._settings["hosts"]), name="hunted"
         )
-        self._ids = self._cluster.ids("hunted", layout=layout, window=WINDOW_SECONDS)
+        self._generators = [self._cluster.ids(name, layout=layout, window=WINDOW_SECONDS) for name in NAMES]
+        self._ids = self._generators[0]
         self._forks = 0
         rng = self._rng(0)
         self._repeat(partial(self._mint, rng), rng)
@@ -66,10 +69,11 @@ class Work(base.Work):
     def _mint(self, rng: random.Random) -> None:
         """Mint a batch of ids, singly or as a block, and record them even if an error interrupts the batch."""
         count, batch = rng.randint(1, BATCH_MAX), array("q")
+        ids = rng.choice(self._generators)
         try:
-            batch.extend(islice(iter(self._ids.mint, -1), count) if rng.random() < 0.5 else self._ids.mint_many(count))
+            batch.extend(islice(iter(ids.mint, -1), count) if rng.random() < 0.5 else ids.mint_many(count))
         finally:
-            _append(self._path("ids"), batch)
+            _append(self._path(f"{ids.name}.ids"), batch)
 
     def fork(self) -> int:
         """Fork while another thread is minting ids, and return the child's exit code."""
@@ -188,4 +192,4 @@ async def verify(fleet: Fleet, under_faults: UnderFaults) -> Verdict:
     count, handovers, violations = compare(paths, _worker_bits(len(fleet.processes)))
     if not handovers:
         violations.append("no worker number has passed to another process, so the run proves too little")
-    return Verdict(violations, {"ids": count, "processes": len(paths), "worker numbers reused": handovers})
+    return Verdict(violations, {"ids": count, "files": len(paths), "worker numbers reused": handovers})

@@ -105,6 +105,7 @@ SOMETIMES: Final[dict[str, str]] = {
     "id_time_skipped": "an operator skipped to a later time for ids",
     "id_window_ended_while_paused": "a process was paused when its window ended",
     "id_window_given_back": "the rest of a window was returned",
+    "id_lease_joined": "a name joined the lease that its process held under another name",
     "id_worker_passed_on": "a worker number passed from one process to another",
     "id_workers_exhausted": "all workers of a layout were leased, and a process got none",
     "ids_minted_without_quorum": "ids were minted while most members were down",

@@ -14,11 +14,12 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import defaultdict, deque
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, NoReturn
 
 from coordlib.api.ids.generators import _IdsBase
+from coordlib.api.ids.windows import replicated_fields
 from coordlib.cbor import decode
 from coordlib.errors import DefiniteError, NotHolder
 from coordlib.ids.layout import Layout
@@ -122,6 +123,7 @@ class GeneratorRecord:
         is_steady: False if the workload makes this generator's clock jump.
         longest_window_ms: The longest window that any client has requested.
         used_ticks: The ids that have been minted, by worker number.
+        ticks_of_layout: The same for all names with this layout.
         windows: The windows that have been granted, by worker number.
         excluded: The worker numbers in all requested exclusions, whatever their outcome.
     """
@@ -135,6 +137,12 @@ class GeneratorRecord:
         self.used_ticks: defaultdict[int, _UsedTicks] = defaultdict(_UsedTicks)
         self.windows: dict[int, list[Window]] = {}
         self.excluded: set[int] = set()
+        self.ticks_of_layout: defaultdict[int, _UsedTicks] = defaultdict(_UsedTicks)
+
+    def under_another_name(self) -> GeneratorRecord:
+        other = GeneratorRecord(f"{self.name} too", self.layout, window_ms=self.window_ms, is_steady=self.is_steady)
+        other.ticks_of_layout = self.ticks_of_layout
+        return other
 
     def split(self, minted: int) -> IdParts:
         """Split an id into its fields. This avoids `Layout.decompose`, so that a bug there cannot hide another."""
@@ -187,7 +195,7 @@ class GeneratorClient:
 
     def window_of(self, worker_number: int, lease: int) -> Window | None:
         """Return the window that this client was granted under a lease, or None if it never had that lease."""
-        for window in self.generator.windows.get(worker_number, []):
+        for window in reversed(self.generator.windows.get(worker_number, [])):  # a name can join a lease again
             if window.lease == lease and window.client is self:
                 return window
         return None
@@ -280,6 +288,9 @@ class IdChecker:
         earlier_client = generator.used_ticks[first.worker_number].add(ticks)
         if earlier_client is not None:
             fail("unique ids", f"{earlier_client} has already minted one of them")
+        earlier_client = generator.ticks_of_layout[first.worker_number].add(replace(ticks))
+        if earlier_client is not None and not self._was_overbooked(generator, first.worker_number):
+            fail("unique ids", f"{earlier_client} has already minted one of them under its name")
 
         window = client.window
         if (
@@ -293,6 +304,13 @@ class IdChecker:
             ahead_ms = self._ahead_ms(generator, last.unit)
             if ahead_ms > SANE_OFFSET_MS_MAX + AHEAD_MS_MAX:
                 fail("id time", f"{ahead_ms} ms ahead of time")
+
+    def _was_overbooked(self, generator: GeneratorRecord, worker_number: int) -> bool:
+        """Return True if two processes were given the worker number at once, because the layout had no free one."""
+        return (
+            replicated_fields(generator.layout),
+            worker_number,
+        ) in self._env.world.observer._model.windows.overbooked
 
     def _ahead_ms(self, generator: GeneratorRecord, unit: int) -> int:
         """Return how far a timestamp is ahead of the true time, beyond what a skip explains."""

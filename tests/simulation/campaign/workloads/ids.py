@@ -1,9 +1,9 @@
 """
 A workload that mints ids. `id_checks.py` checks them, and defines the terms *worker number* and *window*.
 
-There are three id generators. The first has many worker numbers, the second has few worker numbers and short windows,
-and the third has a clock that jumps. A process opens a `GeneratorClient` for each generator that it uses. It then mints
-in a *series* of steps, with a random gap after each.
+There are three layouts. The first has many worker numbers, the second has few worker numbers and short windows, and the
+third has a clock that jumps. The first two are each used under two names. A process opens a `GeneratorClient` for each
+generator that it uses. It then mints in a *series* of steps, with a random gap after each.
 
 Minting normally sends no request, so a series is not a task. It runs on the world's timers, and only starts a task when
 the generator has to wait.
@@ -18,7 +18,7 @@ from functools import partial
 from typing import Final
 
 from coordlib.api.ids.generators import _IdsBase
-from coordlib.api.ids.windows import WindowKeeper
+from coordlib.api.ids.windows import HeldLeases, WindowKeeper
 from coordlib.errors import ClusterClosed, ConditionFailed, IdLeaseExpired, Overloaded, QuotaExceeded, UsageError
 from coordlib.ids.inspecting import IdInfo
 from coordlib.ids.layout import Layout
@@ -135,9 +135,11 @@ class Ids(Service):
             window_ms=stream.choice((2000, 5000)),
             is_steady=False,
         )
-        self._generators = (wide, self._scarce, unsteady)
+        self._generators = (wide, wide.under_another_name(), self._scarce, self._scarce.under_another_name(), unsteady)
         self._checker = IdChecker(env)
         self._clients: dict[Worker, dict[GeneratorRecord, GeneratorClient]] = {}
+        self._leases: dict[Worker, HeldLeases] = {}
+        self._returning: set[tuple[Worker, GeneratorRecord]] = set()
         self._leaving: set[Worker] = set()
         self._may_skip = stream.random() < RUNS_WITH_SKIP_SHARE  # a run skips at most once
 
@@ -146,8 +148,10 @@ class Ids(Service):
             return
         stream = worker.stream(self.env, self.name)
         generator = stream.choice(self._generators)
+        if (worker, generator) in self._returning:
+            return  # a cluster object starts again only after it has closed, so no return overtakes its next lease
         client = self._clients[worker].get(generator) or self._open(worker, generator)
-        close_share = SCARCE_CLOSE_SHARE if generator is self._scarce else CLOSE_SHARE
+        close_share = SCARCE_CLOSE_SHARE if generator.layout is self._scarce.layout else CLOSE_SHARE
         # One number decides between three actions. The lowest values close, and the highest inspect or skip.
         drawn = stream.random()
         if drawn < close_share and client.window is not None:
@@ -177,6 +181,7 @@ class Ids(Service):
             generator.name,
             generator.layout,
             generator.window_ms,
+            self._leases[worker],
             clock_ns=client.clock_ns,
             run_in_background=run_in_background,
         )
@@ -196,7 +201,13 @@ class Ids(Service):
             self.env.marks.hit("id_window_given_back")
         deadline_ms = worker.process.clock() + RETURN_TIMEOUT_MS
         operation = self._checker.record_windows(client, client.ids._keeper.return_lease_gen(deadline_ms))
-        self.env.begin(worker, self.name, f"return of {client}", operation, on_returned)
+        self._returning.add((worker, client.generator))
+
+        def finish(task: Task) -> None:
+            self._returning.discard((worker, client.generator))
+            on_returned(task)
+
+        self.env.begin(worker, self.name, f"return of {client}", operation, finish)
 
     def _check_that_minting_is_refused(self, client: GeneratorClient) -> None:
         minter = client.ids._minter
@@ -321,6 +332,8 @@ class Ids(Service):
         info = client.ids._minter.info()
         if window is None or info.worker != window.worker_number or layout.on_overflow != "borrow":
             return False
+        if info.shared_unit:
+            return False  # another name of this process may have used up the time
         last_unit = client.generator.split(max(client.highest_id, 0)).unit
         # If the clock has stepped back since the request, the window starts in the future, which also counts as
         # borrowed time.
@@ -403,6 +416,7 @@ class Ids(Service):
 
     def worker_started(self, worker: Worker) -> None:
         self._clients[worker] = {}
+        self._leases[worker] = HeldLeases()
         process = worker.process
         # `Cluster.close` returns the windows first, so a simulated process that leaves must do the same.
         process.leave = partial(self._leave, worker, process.leave)  # type: ignore[method-assign]
@@ -410,6 +424,7 @@ class Ids(Service):
     def worker_ended(self, worker: Worker) -> None:
         self._checker.note_clock(worker.process)
         self._clients.pop(worker, None)
+        self._leases.pop(worker, None)
         self._leaving.discard(worker)
 
     def member_ended(self, member: MemberProcess) -> None:

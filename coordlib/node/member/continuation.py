@@ -1,0 +1,70 @@
+"""
+The commands with which a leader begins its term. This module performs no I/O.
+
+Members cannot tell old copies of their disks, or empty ones, from a normal start. So each leader *continues* the
+fencing tokens from the date. The first leader that can also pools the workers of ids.
+
+A member of 0.7.0 stops at either command. They are therefore left out until every member has reported that it knows
+them. From then on, the state shows that they were sent, and a member that is down does not hold them up.
+
+Invariant: once the commands can be sent, a leader appends no other command in its term before them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from coordlib.errors import NotLeader, Overloaded
+from coordlib.machine import commands
+from coordlib.machine.ids import IdWindows
+from coordlib.machine.locks import Locks
+from coordlib.machine.machine import Machine
+from coordlib.node.member.log_clock import AHEAD_MS_MAX, LogClock
+from coordlib.node.ordered_log import OrderedLog
+
+__all__ = ["Continuation"]
+
+
+class Continuation:
+    """
+    Appends the commands while this member is the leader.
+
+    Args:
+        is_known_to_all: Returns True if every member can apply a command.
+    """
+
+    def __init__(self, log: OrderedLog, machine: Machine, is_known_to_all: Callable[[bytes], bool]) -> None:
+        self._log = log
+        self._machine = machine
+        self._is_known_to_all = is_known_to_all
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget the term that has ended."""
+        self._wall_offset_ms: int | None = None  # the date that was last sent, minus the monotonic clock
+
+    def append_if_due(self, clock: LogClock, now: int) -> bool:
+        """
+        Append the commands, unless this term has them already and the wall clocks have not been set since.
+
+        Return False if they are due but cannot be appended yet, in which case the caller must try again.
+        """
+        date_ms = clock.wall_ms(now)
+        due = [Locks.continue_tokens.encode(max(0, date_ms or 0))]
+        if not self._machine.kind(Locks).lease_token and not self._is_known_to_all(due[0]):
+            return True
+        if date_ms is None:
+            return False
+        if self._wall_offset_ms is not None and abs(date_ms - now - self._wall_offset_ms) <= AHEAD_MS_MAX:
+            return True
+        if not self._machine.kind(IdWindows).is_pooled:
+            due.append(IdWindows.pool_workers.encode())
+        try:
+            for command in due:
+                self._log.propose(
+                    commands.pack_entry(clock.read(now), session=0, sequence=0, acknowledged=0, command=command)
+                )
+        except NotLeader, Overloaded:
+            return False
+        self._wall_offset_ms = date_ms - now
+        return True
