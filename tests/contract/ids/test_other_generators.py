@@ -6,7 +6,7 @@ import re
 from typing import Any
 
 import pytest
-from snowflake import SnowflakeGenerator
+from snowflake_id import SnowflakeGenerator
 
 import coordlib
 from coordlib.ids import DEFAULT, DISCORD, INSTAGRAM, JS53, SONYFLAKE, TWITTER, Layout

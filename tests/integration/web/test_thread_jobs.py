@@ -11,11 +11,11 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any
 
+import anyio.to_thread
 import httpx
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from asgiref.wsgi import WsgiToAsgi
-from starlette.concurrency import run_in_threadpool
 
 import coordlib
 from coordlib.api.context.scope import Scope
@@ -32,7 +32,7 @@ WAYS: dict[str, Callable[[Callable[[], object]], Awaitable[object]]] = {
     "sync_to_async": lambda function: sync_to_async(function)(),
     "not thread_sensitive": lambda function: sync_to_async(function, thread_sensitive=False)(),
     "under async_to_sync": lambda function: sync_to_async(function)(),
-    "run_in_threadpool": run_in_threadpool,
+    "AnyIO": partial(anyio.to_thread.run_sync, abandon_on_cancel=True),
 }
 
 
