@@ -32,7 +32,7 @@ WAYS: dict[str, Callable[[Callable[[], object]], Awaitable[object]]] = {
     "sync_to_async": lambda function: sync_to_async(function)(),
     "not thread_sensitive": lambda function: sync_to_async(function, thread_sensitive=False)(),
     "under async_to_sync": lambda function: sync_to_async(function)(),
-    "AnyIO": partial(anyio.to_thread.run_sync, abandon_on_cancel=True),
+    "AnyIO": lambda function: anyio.to_thread.run_sync(function, abandon_on_cancel=True),
 }
 
 
