@@ -37,7 +37,7 @@ def observed_by_query(query: Query[...], args: Sequence[Any], locks: Collection[
     if query in (Transactions.read, Transactions.changes) and args[-1] is not None:
         number, *embedded_args = args[-1]
         yield from observed_by_query(commands.QUERIES[number], embedded_args, locks)
-    elif query in (Locks.acquisition, Locks.info, Locks.contenders):
+    elif query in (Locks.acquisition, Locks.permits_ahead, Locks.info, Locks.contenders):
         if args[0] in locks:
             yield args[0]
     elif query is Locks.obstacle:

@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
+from typing import Any
 
 import pytest
 
@@ -90,3 +91,36 @@ def test_the_options_of_a_nested_read_still_work(cluster: coordlib.Cluster) -> N
         grant.extend()
         inner.break_()
         is_lost.wait()
+
+
+@pytest.mark.parametrize("is_in_transaction", [False, True])
+@pytest.mark.parametrize("is_full", [False, True])
+def test_a_nested_permit_behind_a_writer_is_refused(
+    cluster: coordlib.Cluster, is_full: bool, is_in_transaction: bool
+) -> None:
+    other = cluster.semaphore("a", 2)
+    if is_full:
+        assert Background(other.acquire).result()
+    with with_a_waiting_writer(cluster, cluster.semaphore("a", 2)):
+        enclosing = cluster.transaction(timeout=600) if is_in_transaction else nullcontext()
+        with pytest.raises(coordlib.UsageError, match="a writer is ahead"), enclosing:
+            cluster.semaphore("a", 2).acquire()
+        if is_full:
+            other.release()
+
+
+def test_a_nested_permit_waits_for_other_holders_if_the_writer_comes_later(cluster: coordlib.Cluster) -> None:
+    def write_and_release() -> Any:
+        wait_for_waiters(other, 1)
+        writer = Background(cluster.lock("a").acquire)
+        wait_for_waiters(other, 2)
+        other.release()
+        return writer.result()
+
+    other = cluster.semaphore("a", 2)
+    assert Background(other.acquire).result()
+    with cluster.semaphore("a", 2):
+        writer = Background(write_and_release)
+        with cluster.semaphore("a", 2):
+            pass
+    assert writer.result()

@@ -233,6 +233,7 @@ QUERIES: dict[commands.Query[...], bytes] = {
     Locks.obstacle: Locks.obstacle.encode([b"lock"], 2),
     Locks.pinning: Locks.pinning.encode(["db"]),
     Locks.listing: Locks.listing.encode(),
+    Locks.permits_ahead: Locks.permits_ahead.encode(b"lock", 1, 2),
     Locks.contended: Locks.contended.encode(),
     Locks.acquisition: Locks.acquisition.encode(b"lock", 1, 2),
     MemberRegistry.member_list: MemberRegistry.member_list.encode(),

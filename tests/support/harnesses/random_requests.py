@@ -277,6 +277,7 @@ ARGUMENTS: dict[Declared[..., Any], Callable[[RandomRequests], list[Any]]] = {
     Locks.listing: lambda r: [r.maybe(r.name()), r.count()],
     Locks.contenders: lambda r: [r.name()],
     Locks.obstacle: lambda r: [r.some(*NAMES), r.one(1, 2, SHARED)],
+    Locks.permits_ahead: lambda r: [*r.acquisition()],
     Locks.contended: lambda r: [r.name()],
     Locks.pinning: lambda r: [r.some(*WORDS)],
     Maps.get: lambda r: [r.map(), r.key()],
