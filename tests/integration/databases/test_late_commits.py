@@ -62,7 +62,8 @@ class Gate:
         self._observer = postgres.observer
         self._observer.execute(
             "CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN "
-            "IF current_query() LIKE 'COMMIT%' THEN PERFORM pg_advisory_xact_lock_shared(1); END IF; RETURN NULL; END $$; "
+            "IF current_query() LIKE 'COMMIT%' THEN PERFORM pg_advisory_xact_lock_shared(1); END IF; "
+            "RETURN NULL; END $$; "
             "CREATE CONSTRAINT TRIGGER gate AFTER INSERT ON item INITIALLY DEFERRED "
             "FOR EACH ROW WHEN (NEW.name = 'first') EXECUTE FUNCTION gate(); SELECT pg_advisory_lock(1)"
         )
