@@ -118,7 +118,7 @@ kill9: $(DEV) ## Kill and pause members, and check that no acknowledged write is
 	$(RIG) --minutes $(MINUTES) --network proxy --faults $(KILLS)$(if $(LOG),$(ETCD_KILLS)) $(WITH_SHARDS) $(WITH_LOG)
 
 FROM ?= HEAD
-upgrade: $(DEV) ## Upgrade a busy cluster from the commit FROM, one host at a time, and roll it back
+upgrade: $(DEV) ## Upgrade a busy cluster from the commit FROM, one host at a time, with a rollback on the way
 	$(RIG) --minutes $(MINUTES) --network proxy --faults upgrade --from $(FROM) $(WITH_SHARDS) $(WITH_LOG) $(ARGS)
 
 duplicates: $(DEV) ## Kill, pause and fork processes that mint ids, and check that no id repeats

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from coordlib.machine.id_workers import GeneratorState, WorkerRecord
 
-__all__ = ["PoolChoice", "WorkerPool"]
+__all__ = ["PoolChoice", "LayoutPool"]
 
 # These two constants must not change, or an existing log would have a different result when it is applied again.
 #
@@ -68,7 +68,7 @@ def _summarise(uses: Collection[_Use]) -> _PooledWorker:
 
 
 @dataclass(slots=True)
-class WorkerPool:
+class LayoutPool:
     """
     An index of the workers of all generators with one layout.
 

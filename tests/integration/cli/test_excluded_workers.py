@@ -23,6 +23,7 @@ from coordlib.ids import DEFAULT, inspect
 from coordlib.machine.id_workers import GeneratorState, WorkerRecord
 from coordlib.machine.ids import IdWindows
 from coordlib.machine.machine import Machine
+from coordlib.node.member.continuation import Continuation
 from coordlib.node.process.restore import load_directory, open_directory
 from coordlib.storage.backups import read_backup
 from coordlib.wire.messages import Piece, RequestKind
@@ -61,9 +62,9 @@ def fault_of_0_4_0() -> Iterator[None]:
     """Index excluded workers when they are returned, and choose the next worker by counting the index."""
     put = IdWindows._store_worker
 
-    def put_and_index(ids: IdWindows, generator: GeneratorState, key: bytes, worker: int, held: WorkerRecord) -> None:
-        put(ids, generator, key, worker, held)
-        generator.free_at[worker] = held.free_at
+    def put_and_index(ids: IdWindows, name: bytes, worker: int, held: WorkerRecord) -> None:
+        put(ids, name, worker, held)
+        ids._generators[name].free_at[worker] = held.free_at
 
     def count_workers(generator: GeneratorState) -> int:
         return generator.exclusion.allowed_worker(len(generator.free_at))
@@ -71,6 +72,7 @@ def fault_of_0_4_0() -> Iterator[None]:
     with (
         patch.object(IdWindows, "_store_worker", put_and_index),
         patch.object(GeneratorState, "unused_worker", count_workers),
+        patch.object(Continuation, "append_if_due", return_value=True),  # 0.4.0 did not pool the workers
     ):
         yield
 

@@ -16,7 +16,7 @@ MUTANTS = (
                 "        begin = _mutant_hit(self._earliest_begin(generator, now))\n        previous_until = 0\n",
             ),
             Edit(
-                "coordlib.machine.id_pools:WorkerPool._find_free",
+                "coordlib.machine.id_pools:LayoutPool._find_free",
                 "pooled.held_until <= now and",
                 "(pooled.held_until <= now or _mutant_hit()) and",
             ),
