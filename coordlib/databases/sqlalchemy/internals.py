@@ -78,7 +78,7 @@ class _MarkedQuery(ORMExecuteState):
     is_select = True
 
     def __init__(self) -> None:
-        self.execution_options = immutabledict(_sa_orm_load_options=SimpleNamespace(_sa_orm_load_options=True))
+        self.execution_options = immutabledict({"_sa_orm_load_options": SimpleNamespace(_sa_orm_load_options=True)})
 
 
 def require_private_names() -> None:

@@ -308,7 +308,7 @@ def test_a_write_after_a_read_from_an_older_snapshot_is_refused(cluster: coordli
             rows()
             add()
             transaction.commit()
-        assert not any("isolation" in query["sql"] for query in queries)
+        assert not any("isolation" in str(query["sql"]) for query in queries)
     assert rows() == ([] if has_snapshot else ["a"])
 
 
