@@ -8,6 +8,7 @@
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <semaphore.h>
 #include <stdint.h>
 #include <stdlib.h>
 #include <sys/mman.h>
@@ -65,9 +66,12 @@ static int sync_with(int fd, long call)
 int fsync(int fd) { return sync_with(fd, SYS_fsync); }
 int fdatasync(int fd) { return sync_with(fd, SYS_fdatasync); }
 
+static __thread int64_t last_shift_ns; /* the shift in this thread's last reading of the wall clock */
+
 static void shift(struct timespec *at)
 {
     int64_t shift_ns = __atomic_load_n(&control->wall_shift_ns, __ATOMIC_SEQ_CST);
+    last_shift_ns = shift_ns;
     if (shift_ns == 0)
         return;
     int64_t total_ns = (int64_t)at->tv_sec * 1000000000 + at->tv_nsec + shift_ns;
@@ -85,6 +89,18 @@ int clock_gettime(clockid_t clock, struct timespec *at)
     if (result == 0 && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE))
         shift(at);
     return result;
+}
+
+/* A Python that was built without sem_clockwait computes the deadline of every timed wait from the wall clock. The
+ * kernel compares it with the true time, so the shift must be taken out again. */
+int sem_timedwait(sem_t *restrict semaphore, const struct timespec *restrict deadline)
+{
+    static int (*real)(sem_t *, const struct timespec *);
+    if (real == NULL)
+        real = (int (*)(sem_t *, const struct timespec *))dlsym(RTLD_NEXT, "sem_timedwait");
+    struct timespec unshifted = *deadline;
+    unshifted.tv_sec -= last_shift_ns / 1000000000;
+    return real(semaphore, &unshifted);
 }
 
 time_t time(time_t *out)

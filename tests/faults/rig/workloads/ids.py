@@ -171,6 +171,7 @@ def compare(paths: Sequence[Path], worker_bits: int) -> tuple[int, int, list[str
     # Each file's ranges are in increasing order, so they can be merged by first id. Two ranges with the same worker
     # number then overlap if the later one begins before the earlier one ends.
     ends: dict[int, tuple[int, int]] = {}
+    processes = [path.name.partition(".")[0] for path in paths]
     handovers = 0
     for first, last, file_index in heapq.merge(
         *(_ranges(path, file_index, step, tally) for file_index, path in enumerate(paths))
@@ -180,7 +181,7 @@ def compare(paths: Sequence[Path], worker_bits: int) -> tuple[int, int, list[str
             tally.violation(
                 f"{first} to {min(end, last)}: minted by {paths[before].name} and again by {paths[file_index].name}"
             )
-        handovers += before != file_index
+        handovers += processes[before] != processes[file_index]
         ends[first & mask] = max((end, before), (last, file_index))
     return tally.ids, handovers, tally.violations
 
