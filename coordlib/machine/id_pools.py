@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from coordlib.machine.id_workers import GeneratorState, WorkerRecord
 
-__all__ = ["PoolChoice", "LayoutPool"]
+__all__ = ["LayoutPool", "PoolChoice"]
 
 # These two constants must not change, or an existing log would have a different result when it is applied again.
 #
