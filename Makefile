@@ -170,7 +170,7 @@ servers: $(DEV) $(VENV)/.group-test-servers ## Run every application server with
 # These environments deliberately ignore constraints.txt. The oldest drivers have wheels only up to Python 3.14.
 ADAPTERS := aiohttp|asyncpg|django|mariadb|mysqlclient|postgresql|psycopg2|sqlalchemy
 OLDEST := $(shell sed -nE 's/^($(ADAPTERS)) = \["([A-Za-z0-9-]+)[^>]*>=([0-9.]+).*/\2==\3/p' pyproject.toml)
-OLDEST += celery==5.4.0 dramatiq==1.17.0 huey==2.5.0 rq==2.6.1 # django-rq needs this version of RQ
+OLDEST += celery==5.4.0 dramatiq==1.17.0 huey==2.5.1 rq==2.6.1 # django-rq needs this version of RQ
 DATABASE_TESTS := tests/integration/databases
 versions: versions-oldest versions-newest ## Test the oldest and newest ORMs and drivers (needs the database servers)
 versions-%:
