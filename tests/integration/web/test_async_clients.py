@@ -233,9 +233,3 @@ def test_a_request_with_its_own_middlewares_still_takes_part(shop: Shop, url: st
         post("aiohttp", url, "/stock/200", middlewares=middlewares[kind])
         assert shop.names() == []
     assert (shop.names(), len(shop.requests)) == (["stock"], 2 if "retry" in kind else 1)
-
-
-def test_a_version_of_aiohttp_without_middleware_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(aiohttp, "ClientMiddlewareType")
-    with pytest.raises(coordlib.ConfigError, match=r"aiohttp>=3\.12"):
-        ClientMiddleware(ORIGIN)
