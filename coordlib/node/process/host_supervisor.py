@@ -36,7 +36,7 @@ from coordlib.node.client.supervisor import END_SECONDS, Supervisor
 from coordlib.node.log_thread import log
 from coordlib.node.process.directory import MemberDirectory, Run
 from coordlib.node.process.spawning import KILLED, SpawnedMember
-from coordlib.node.process.versions import MemberVersion, choose_version
+from coordlib.node.process.versions import RELEASE_OFFSET_MS, MemberVersion, choose_version
 from coordlib.node.timers import NEVER
 from coordlib.operations.backoff import backoff
 from coordlib.storage.os_errors import directory_error
@@ -84,7 +84,7 @@ class HostSupervisor(Supervisor):
     ) -> None:
         super().__init__(settings, has_run=has_run, is_inherited=is_inherited)
         self._directory = MemberDirectory(settings)
-        self._made_ms = made_ms
+        self._made_ms = made_ms + RELEASE_OFFSET_MS
         self._is_inherited = is_inherited
         self._make_server = make_server
 

@@ -20,7 +20,15 @@ from coordlib import system
 from coordlib.config.model import MemberSettings
 from coordlib.wire.keys import ClusterKeys
 
-__all__ = ["MemberVersion", "choose_version"]
+__all__ = ["RELEASE_OFFSET_MS", "MemberVersion", "choose_version"]
+
+RELEASE_OFFSET_MS: Final = 1 << 48
+"""
+What this release adds to `made_ms`, so that its processes count as newer than any of an earlier release.
+
+Otherwise, a job that still has the earlier release would take the member over, and stop it at a command that it does
+not know. A release that sends new commands unasked must add more. That of 0.7.0 is 0.
+"""
 
 # These settings affect only clients, so they are no part of a `MemberVersion`.
 _CLIENT_ONLY_SETTINGS: Final = ("session_ttl_ms", "request_timeout_ms", "start_timeout_ms", "transaction_timeout_ms")
@@ -37,7 +45,8 @@ class MemberVersion:
         digests: Hashes of the code, of the process's network, and of each setting that affects the member.
         key_ids: The public ids of the secrets.
         is_pinned: True if the version belongs to `coordlib serve`, whose member is never replaced by a cluster object.
-        made_ms: When the first cluster object with this version was created, on the host's monotonic clock.
+        made_ms: When the first cluster object with this version was created, on the host's monotonic clock, plus
+            `RELEASE_OFFSET_MS`.
         has_failed: True if a member failed to start with this version.
         claim: Matters only if containers with separate networks share the directory. The higher it is, the more likely
             the other members are to reach a member in this version's container. See `MemberDirectory.version_for`.

@@ -19,6 +19,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from subprocess import PIPE
@@ -30,7 +31,8 @@ import pytest
 
 import coordlib
 from coordlib.node.process import spawning
-from coordlib.node.process.directory import MemberDirectory
+from coordlib.node.process.directory import MemberDirectory, _parse_record
+from coordlib.node.process.versions import MemberVersion, choose_version
 from coordlib.system import monotonic_ms
 from coordlib.testing.ports import free_endpoints, free_port
 from tests.support.cgroups import temporary_group
@@ -635,6 +637,15 @@ def test_an_older_cluster_object_logs_that_its_member_settings_differ(
             assert host_of(tmp_path / "d") == pid
     (text,) = logged(caplog, "member.differs")
     assert "priority" in text
+
+
+def test_a_later_process_of_an_earlier_release_does_not_take_the_member_over(environment: dict[str, str]) -> None:
+    """Version 0.7.0 records the plain time of its start, and chooses the member's version as this one does."""
+    with coordlib.Cluster.from_env(environment):
+        (record,) = Path(environment["COORDLIB_DATA_DIR"]).glob("attached-*")
+        ours = MemberVersion(**_parse_record(record.read_bytes()))
+        earlier = replace(ours, digests={**ours.digests, "code": "0.7.0"}, made_ms=monotonic_ms() + 1)
+        assert choose_version([ours, earlier]) == ours
 
 
 @pytest.mark.slow
