@@ -185,6 +185,20 @@ def test_a_client_bypasses_an_unresponsive_leader_and_returns_to_it_later(world:
     assert world.run(DETOUR_MS, lambda: client.kernel.session.member == leader.name)
 
 
+def test_a_client_tries_another_detour_if_a_member_has_sent_it_back_to_a_silent_leader(world: World) -> None:
+    client, leader = world.start_client("c1"), leader_of(world)
+    world.run(500)
+    kernel = client.kernel
+    world.hold_all([("c1", name) for name in world.members])
+    client.start_operation(_MapBase(client, "m")._put_gen("k", 1))
+    detours = set()
+    for _ in range(4):
+        assert world.run(2 * RESEND_MS, lambda: kernel.session.member != leader.name)
+        detours.add(kernel.session.member)
+        kernel._reroute_after_refusal(kernel.session.member, leader.name, client.clock())
+    assert detours == world.members.keys() - {leader.name}
+
+
 def test_the_leader_renews_a_session_whose_detour_is_even_slower(world: World) -> None:
     client = world.start_client("c1")
     leader = leader_of(world)
