@@ -17,7 +17,7 @@ from weakref import ref
 from coordlib.api.base import Node
 from coordlib.api.locks.acquisition import Acquisition, KeeperView
 from coordlib.api.locks.grants import GrantState
-from coordlib.api.locks.rows import explain_early_release
+from coordlib.api.locks.rows import explain_early_release, late_commit_keeper
 from coordlib.api.owners import Owner, describe_owner
 from coordlib.errors import ForkedError, LockLost, UsageError
 from coordlib.machine.locks import SHARED
@@ -113,6 +113,9 @@ class Hold:
         keeper = current_keeper(acquisition.spec.node)
         if keeper is not None and self.is_open:
             keeper.keep(acquisition)  # inside a transaction, the lock stays held until the transaction has finished
+        keep_until_commit = late_commit_keeper.get()
+        if keep_until_commit is not None and self.is_open:
+            keep_until_commit(acquisition)
         was_held = acquisition.state != GrantState.LOST  # read this first, because `drop` may change it to RELEASED
         users_left = acquisition.drop(self)
         if users_left is None:

@@ -3,7 +3,8 @@ The rule by which a lock protects the rows that an ORM changes under it.
 
 Invariant: a database transaction that has written under a lock commits only while that lock is held. Otherwise the next
 holder would read the old rows, and one of the two would overwrite the other. For the same reason, a transaction cannot
-write under a lock after it has read there from a snapshot that is older than the lock.
+write under a lock after a *stale read* there, which is one from a snapshot that is older than the lock. Nor can any
+other transaction, until the rows have been read again, because the application may still have the stale values.
 
 The adapters in `coordlib.integrations.lock_rule` keep a `WatchedTransaction` for each transaction of an ORM, report its
 statements, and call `check_commit`. `Hold.release_gen` calls `explain_early_release`. Databases that take part in one
@@ -19,7 +20,8 @@ from __future__ import annotations
 import re
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, MutableMapping, Sequence
+from contextvars import ContextVar
 from typing import Final
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -37,7 +39,7 @@ from coordlib.sql.snapshots import (
     takes_snapshot,
 )
 from coordlib.sql.statements import Impact, describe, read_savepoint
-from coordlib.sql.vocabulary import ROW_CHANGES
+from coordlib.sql.vocabulary import QUERY_STARTS, ROW_CHANGES
 
 __all__ = [
     "UNSEEN",
@@ -45,8 +47,12 @@ __all__ = [
     "WatchedStatements",
     "WatchedTransaction",
     "explain_early_release",
+    "forget_writers",
+    "late_commit_keeper",
     "open_writers",
+    "request_moment",
     "snapshot_after",
+    "stale_reads",
 ]
 
 QUOTED_LENGTH_MAX: Final = 160
@@ -59,6 +65,15 @@ UNSEEN: Final[Snapshot] = (-1, "")
 """The snapshot that a transaction is assumed to have if it began before coordlib watched its ORM."""
 
 _writers: Final[WeakKeyDictionary[Acquisition, WeakSet[WatchedTransaction]]] = WeakKeyDictionary()
+
+stale_reads: Final[WeakKeyDictionary[Acquisition, str]] = WeakKeyDictionary()
+"""The locks whose latest read was stale, each with the error message for a write."""
+
+late_commit_keeper: Final = ContextVar[Callable[[Acquisition], None] | None]("coordlib_late_commits", default=None)
+"""A function that is called with each lock that the caller is about to release, and may keep it until a commit."""
+
+request_moment: Final = ContextVar("coordlib_request_moment", default=-1)
+"""When the current web request began, from `moments`, if that is known."""
 
 
 def snapshot_after(snapshot: Snapshot | None, text: str, dialect: Dialect) -> Snapshot | None:
@@ -89,6 +104,12 @@ def explain_early_release(acquisition: Acquisition) -> str:
 def open_writers(acquisition: Acquisition) -> list[WatchedTransaction]:
     """Return the transactions that have written under a lock and have not ended. Any thread may call this."""
     return [writer for writer in list(_writers.get(acquisition, ())) if writer.may_commit(acquisition)]
+
+
+def forget_writers(acquisition: Acquisition) -> None:
+    """Exempt what has been written under a lock so far."""
+    for writer in list(_writers.pop(acquisition, ())):
+        writer.forget(acquisition)
 
 
 class WatchedTransaction(ABC):
@@ -137,13 +158,16 @@ class WatchedTransaction(ABC):
                 self._example = text
                 _writers.setdefault(lock, WeakSet()).add(self)
 
+    def forget(self, lock: Acquisition) -> None:
+        self._written.pop(lock, None)
+
     def note_release(self, lock: Acquisition) -> str:
         """Return an error message if `lock` is being released too early. The transaction can then never commit."""
         writer = self._written.get(lock)
         if writer is None:
             return ""
         if _runs_in_background(writer, lock):
-            self._written.pop(lock, None)
+            self.forget(lock)
             return ""
         if not self.would_commit(lock):
             return ""
@@ -160,7 +184,7 @@ class WatchedTransaction(ABC):
                 raise UsageError(self._describe_early_release(lock))
             lock.ensure_held()
 
-    async def check_flush(self, lock: Acquisition) -> None:  # noqa: B027
+    def check_flush(self, lock: Acquisition) -> None:  # noqa: B027
         """Raise `UsageError` if there are unflushed changes under `lock`, and flushing them would be refused."""
 
     def _describe_early_release(self, lock: Acquisition) -> str:
@@ -184,15 +208,21 @@ def _runs_in_background(writer: Owner, lock: Acquisition) -> bool:
 
 
 class WatchedStatements(WatchedTransaction):
-    """A transaction on one connection, which is judged by the text of its statements."""
+    """
+    A transaction on one connection, which is judged by the text of its statements.
 
+    Attributes:
+        shared_reads: Where it learns of the stale reads of other transactions, and reports its own.
+    """
+
+    shared_reads: MutableMapping[Acquisition, str] = stale_reads
     _isolation: object = None  # asked of the server, and only if it matters
 
     def __init__(self, dialect: Dialect, snapshot: Snapshot | None) -> None:
         super().__init__()
         self._dialect = dialect
         self._snapshot = snapshot
-        self._read_under: dict[Acquisition, bool] = {}  # True if a read has used a snapshot from before that lock
+        self._read_under: dict[Acquisition, str] = {}  # with the error message for a write, after a stale read
         # The locks that had writes when each savepoint was set. A savepoint from before the first write is left out.
         self._savepoints: dict[str, set[Acquisition]] = {}
 
@@ -200,6 +230,11 @@ class WatchedStatements(WatchedTransaction):
     def used_locks(self) -> Container[Acquisition]:
         """The locks under which it has run a statement."""
         return self._read_under
+
+    def ignore_snapshot_before_request(self) -> None:
+        """Treat the transaction as if it had begun with the current request, as it would outside a test."""
+        if self._snapshot is not None and self._snapshot[0] < request_moment.get():
+            self._snapshot = None
 
     def is_ended_by(self, text: str, word: str) -> bool:
         """Return True for a COMMIT or ROLLBACK, which the ORM does not notice. This may raise like `check_commit`."""
@@ -226,14 +261,25 @@ class WatchedStatements(WatchedTransaction):
         if not locks:
             return
         if locks[-1] not in self._read_under:  # a transaction that never ends must not collect every lock
-            self._read_under = {lock: old for lock, old in self._read_under.items() if lock.holds}
+            self._read_under = {lock: problem for lock, problem in self._read_under.items() if lock.holds}
         for lock in locks:
-            is_newer = self._snapshot is not None and lock.granted_moment > self._snapshot[0]
-            if not self._read_under.get(lock):
-                self._read_under[lock] = is_newer and reads_snapshot(text, word, self._dialect)
+            self._read_under.setdefault(lock, "")
+            if self._snapshot is None or lock.granted_moment < self._snapshot[0]:
+                if lock in self.shared_reads and (word in QUERY_STARTS or reads_snapshot(text, word, self._dialect)):
+                    self.shared_reads.pop(lock, None)
+            elif reads_snapshot(text, word, self._dialect) and self._keeps_snapshot(ask):
+                problem = self._read_under[lock] or self._describe_stale_read(lock, self._snapshot)
+                self._read_under[lock] = problem
+                self.shared_reads[lock] = problem
         if word in ROW_CHANGES or self._is_write(text):
-            self.refuse_stale_write(locks, ask)
+            self.refuse_stale_write(locks)
             self.note_write(locks, text)
+
+    def _keeps_snapshot(self, ask: Callable[[str], Sequence[object]]) -> bool:
+        if self._isolation is None:
+            # The level may come from the ORM, the driver, the server's settings or a statement. Only the server knows.
+            (self._isolation,) = ask(ISOLATION_QUERIES[self._dialect])
+        return self._isolation in SNAPSHOT_LEVELS
 
     def _is_write(self, text: str) -> bool:
         """Return True for a write or a bare call of an unknown function, but not if that is applied to a table."""
@@ -251,24 +297,22 @@ class WatchedStatements(WatchedTransaction):
                 earlier = self._savepoints.get(name, ())
                 self._written = {lock: writer for lock, writer in self._written.items() if lock in earlier}
 
-    def refuse_stale_write(self, locks: Sequence[Acquisition], ask: Callable[[str], Sequence[object]]) -> None:
-        """Raise `UsageError` if a read under one of `locks` has used an older snapshot. See `note_statement`."""
-        stale = [lock for lock in locks if self._read_under.get(lock)]
-        if not stale or self._snapshot is None:
-            return
-        if self._isolation is None:
-            # The level may come from the ORM, the driver, the server's settings or a statement. Only the server knows.
-            (self._isolation,) = ask(ISOLATION_QUERIES[self._dialect])
-        if self._isolation not in SNAPSHOT_LEVELS:
-            return
-        statement = "an earlier statement" if self._snapshot is UNSEEN else self.quote(self._snapshot[1])
-        self.refusal = (
-            f"{self.describe()} has read under lock {stale[0].name!r} from a snapshot that {statement} took before "
-            "the lock was acquired. It may have missed the previous holder's changes, so it cannot write, and can only "
-            "roll back. Take the lock before that statement, commit or roll back just before you take it, or use the "
-            "isolation level READ COMMITTED. If this lock protects no rows, create it with protects_rows=False"
+    def refuse_stale_write(self, locks: Sequence[Acquisition]) -> None:
+        """Raise `UsageError` if a write would follow a stale read under one of `locks`."""
+        for lock in locks:
+            if problem := self._read_under.get(lock) or self.shared_reads.get(lock):
+                self.refusal = problem
+                raise UsageError(problem)
+
+    def _describe_stale_read(self, lock: Acquisition, snapshot: Snapshot) -> str:
+        statement = "an earlier statement" if snapshot is UNSEEN else self.quote(snapshot[1])
+        return (
+            f"{self.describe()} has read under lock {lock.name!r} from a snapshot that {statement} took before the "
+            "lock was acquired. It may have missed the previous holder's changes, so this write is refused, and its "
+            "transaction can only roll back. Take the lock before that statement, commit or roll back at the start of "
+            "the lock's block, or use the isolation level READ COMMITTED. If this lock protects no rows, create it "
+            "with protects_rows=False"
         )
-        raise UsageError(self.refusal)
 
     def quote(self, text: str) -> str:
         """Shorten a statement for an error message, and leave out its literals, which may be secrets."""

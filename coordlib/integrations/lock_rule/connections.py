@@ -13,9 +13,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import closing, suppress
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final
-from weakref import ref
+from weakref import WeakKeyDictionary, ref
 
 from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.holds import row_locks
@@ -34,6 +35,7 @@ __all__ = [
     "PATCHES",
     "check_commit",
     "check_write",
+    "ignored_locks",
     "install",
     "name_database",
     "remedy_for",
@@ -54,6 +56,9 @@ IS_AUTOCOMMIT: Final = PrivateName(
 # The attribute of a `Connection` that has its latest real `_Transaction`. Until that meets a lock or a joined session,
 # it has its snapshot or None.
 _WATCHED: Final = "coordlib_transaction"
+
+ignored_locks: Final = ContextVar[Sequence[Acquisition]]("coordlib_ignored_locks", default=())
+"""The locks that the caller's statements have nothing to do with, although it holds them."""
 
 
 class _Transaction(WatchedStatements):
@@ -122,6 +127,7 @@ def restart_joined(connection: Connection, *, is_end: bool) -> None:
             return
         real.joined.is_replaced = True
     real.joined = _Transaction(connection, root, None)
+    real.shared_reads = WeakKeyDictionary()  # a test's snapshot must not count against the application
 
 
 def check_commit(connection: Connection, *, is_joined: bool) -> None:
@@ -133,11 +139,10 @@ def check_commit(connection: Connection, *, is_joined: bool) -> None:
 
 
 def check_write(connection: Connection, lock: Acquisition) -> None:
-    """Raise `UsageError` if a write under `lock` would be refused. This may run a query."""
-    real = _current_transaction(connection)
-    if real is not None and _commits_later(connection):
-        with closing(connection.connection.cursor()) as cursor:
-            (real.joined or real).refuse_stale_write([lock], partial(_ask, cursor))
+    """Raise `UsageError` if a write under `lock` would be refused."""
+    real = getattr(connection, _WATCHED, None)
+    if type(real) is _Transaction:
+        (real.joined or real).refuse_stale_write([lock])
 
 
 def _note_statement(cursor: Any, sql: str, parameters: object, context: Any) -> None:
@@ -156,22 +161,24 @@ def _note_statement(cursor: Any, sql: str, parameters: object, context: Any) -> 
         real.is_replaced = True
         setattr(connection, _WATCHED, None)
         return
-    locks = row_locks(real.used_locks)
+    locks = [lock for lock in row_locks(real.used_locks) if lock not in ignored_locks.get()]
     if locks and not _commits_later(connection):
         locks = []
-    ask = partial(_ask, cursor)
+    ask = partial(_ask, connection)
     if real.joined is None:
         real.note_statement(sql, word, locks, ask)
         return
+    real.joined.ignore_snapshot_before_request()
     real.joined.note_statement(sql, word, locks, ask)
     with suppress(UsageError):  # it is raised again if the real transaction commits
         real.note_statement(sql, word, locks, ask)
 
 
-def _ask(cursor: Any, query: str) -> Sequence[object]:
-    cursor.execute(query)
-    row: Sequence[object] = cursor.fetchall()[0]
-    return row
+def _ask(connection: Connection, query: str) -> Sequence[object]:
+    with closing(connection.connection.cursor()) as cursor:  # the statement's own may be a server-side cursor
+        cursor.execute(query)
+        row: Sequence[object] = cursor.fetchall()[0]
+        return row
 
 
 def takes_part(bind: Engine | Connection) -> bool:

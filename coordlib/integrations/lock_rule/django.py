@@ -63,10 +63,13 @@ class _Transaction(WatchedStatements):
 
     def remedy(self, name: str) -> str:
         using = "" if self._alias == "default" else f"using={self._alias!r}"
-        remedy = f"Take the lock first: `with cluster.lock({name!r}), transaction.atomic({using}):`"
+        remedy = (
+            "Take the lock before any atomic() block, including those of get_or_create() and the admin: "
+            f"`with cluster.lock({name!r}), transaction.atomic({using}):`"
+        )
         if self._db.settings_dict["ATOMIC_REQUESTS"]:
             remedy += f", in a view with @transaction.non_atomic_requests({using})"
-        return f"{remedy}. Note that get_or_create() and the admin call save() inside an atomic() block of their own"
+        return remedy
 
 
 class _BlockInTest(_Transaction):

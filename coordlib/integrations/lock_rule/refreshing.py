@@ -3,7 +3,8 @@ Making a SQLAlchemy query under a lock return what the database has.
 
 A session keeps one object for each row, and normally ignores the values of a row whose object it already has. Under a
 lock, that would hide the previous holder's changes. An object is *old* if one of the caller's locks has been acquired
-since it was loaded. When a query meets an old object, we expire its unchanged columns, and the row fills them in again.
+since it was loaded, or if it came from a stale read and the reads are now fresh. When a query meets an old object, we
+expire its unchanged columns, and the row fills them in again.
 
 Invariant: no column that was loaded is left expired, because an `AsyncSession` cannot load it when it is accessed.
 
@@ -18,10 +19,11 @@ import sys
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
 from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.holds import row_locks
+from coordlib.api.locks.rows import stale_reads
 from coordlib.databases.sqlalchemy.catalogue import SQLALCHEMY
 from coordlib.errors import UsageError
 from coordlib.patches import Function, PatchSet, When
@@ -36,7 +38,8 @@ __all__ = ["PATCHES", "install"]
 PATCHES: Final = PatchSet(SQLALCHEMY, When.LOCKS)
 _patch: Final = partial(PATCHES.wrapper, is_essential=False)
 
-_loaded_under: Final[WeakKeyDictionary[Acquisition, WeakSet[InstanceState[Any]]]] = WeakKeyDictionary()
+# The objects that were loaded under each lock, and whether that read was stale.
+_loaded_under: Final[WeakKeyDictionary[Acquisition, WeakKeyDictionary[InstanceState[Any], bool]]] = WeakKeyDictionary()
 
 
 def install() -> None:
@@ -51,12 +54,12 @@ def _locks() -> list[Acquisition]:
 def _note_load(state: InstanceState[Any], locks: list[Acquisition]) -> None:
     for lock in locks:
         if lock not in _loaded_under:
-            _loaded_under[lock] = WeakSet()
-        _loaded_under[lock].add(state)
+            _loaded_under[lock] = WeakKeyDictionary()
+        _loaded_under[lock][state] = lock in stale_reads
 
 
 def _is_old(state: InstanceState[Any], locks: list[Acquisition]) -> bool:
-    return any(state not in _loaded_under.get(lock, ()) for lock in locks)
+    return any(lock not in _loaded_under or _loaded_under[lock].get(state) != (lock in stale_reads) for lock in locks)
 
 
 def _columns_to_refresh(session: Session, state: InstanceState[Any]) -> list[str]:
@@ -144,7 +147,8 @@ def _refuse_during_stream(state: InstanceState[Any], missing: list[str], executi
 def _wrap_get(get: Function) -> Function:
     def get_and_refresh(session: Session, /, *arguments: Any, **options: Any) -> Any:
         instance = get(session, *arguments, **options)
-        if instance is None or not _is_old(instance_state(instance), _locks()):
+        locks = _locks()
+        if instance is None or not locks or not _is_old(instance_state(instance), locks):
             return instance
         return _select_again(session, instance_state(instance), **options)
 

@@ -2,7 +2,8 @@
 Watching SQLAlchemy's sessions for changes that they have not flushed. `connections` watches what they send.
 
 There is no event for a deletion before its flush, and none for a changed attribute except one listener for each
-attribute of each class. A listener for `before_commit` cannot roll back. So those three are patches.
+attribute of each class. A listener for `before_commit` cannot roll back. No event tells an autoflush from
+a flush. So those four are patches.
 """
 
 from __future__ import annotations
@@ -13,18 +14,16 @@ from weakref import WeakSet, ref
 
 from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.holds import hold_references, row_locks
-from coordlib.api.locks.rows import WatchedTransaction
+from coordlib.api.locks.rows import WatchedTransaction, stale_reads
 from coordlib.databases.sqlalchemy.catalogue import SQLALCHEMY
-from coordlib.errors import CoordError
+from coordlib.errors import CoordError, UsageError
 from coordlib.integrations.lock_rule import connections
-from coordlib.operations.aio import asyncio
 from coordlib.patches import Function, PatchSet, PrivateName, When
 
 # isort: split
 from sqlalchemy import event
 from sqlalchemy.engine import Connection, NestedTransaction
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
-from sqlalchemy.util import greenlet_spawn
 
 __all__ = ["PATCHES", "install"]
 
@@ -58,9 +57,15 @@ class _Changes(WatchedTransaction):
 
     def note_release(self, lock: Acquisition) -> str:
         problem = super().note_release(lock)
-        self._written.pop(lock, None)  # the connection knows of any change that has been flushed
-        self._states.pop(lock, None)
+        self.forget(lock)  # the connection knows of any change that has been flushed
         return problem
+
+    def forget(self, lock: Acquisition) -> None:
+        super().forget(lock)
+        self._states.pop(lock, None)
+
+    def has_changes_under(self, lock: Acquisition) -> bool:
+        return lock in self._states
 
     def may_commit(self, lock: Acquisition) -> bool:
         session = self._session()
@@ -80,15 +85,15 @@ class _Changes(WatchedTransaction):
                 return True
         return False
 
-    async def check_flush(self, lock: Acquisition) -> None:
+    def check_flush(self, lock: Acquisition) -> None:
         session = self._session()
         transaction = None if session is None else session.get_transaction()
         if transaction is None or not self.would_commit(lock):
             return
         for connection, _ in _connections_of(transaction):
-            run = greenlet_spawn if connection.dialect.is_async else asyncio.to_thread
-            if connection.dialect.name != "sqlite":  # it has no such snapshots, and may be bound to its thread
-                await run(connections.check_write, connection, lock)
+            connections.check_write(connection, lock)
+        if problem := stale_reads.get(lock):
+            raise UsageError(problem)
 
     def describe(self) -> str:
         return "the SQLAlchemy session"
@@ -148,6 +153,21 @@ def _wrap_delete(delete: Function) -> Function:
         _note_change(session, state)
 
     return watched
+
+
+@_on_session("Session._autoflush", reason="Lets a query under a lock flush the changes that were made before it.")
+def _wrap_autoflush(autoflush: Function) -> Function:
+    def flush(session: Session) -> None:
+        locks = row_locks()
+        if not locks:
+            autoflush(session)
+            return
+        changes = vars(session).get(_WATCHED)
+        unrelated = [lock for lock in locks if changes is None or not changes.has_changes_under(lock)]
+        with connections.ignored_locks.set(unrelated):
+            autoflush(session)
+
+    return flush
 
 
 def _connections_of(transaction: SessionTransaction) -> list[tuple[Connection, bool]]:

@@ -6,28 +6,30 @@ view would not know of its locks. We add each such hold to the context of the ta
 is done from inside the worker, because the first request of a process is already there when it first calls coordlib,
 which is too late for a patch. The request then gets its threads from a second pool, as waiters may fill the first.
 
-**Commits.** A dependency usually ends after the response has been sent, and a refusal would then roll back what the
-client takes for a success. So a request that has responded keeps its locks until its writes under them have been
-committed or rolled back. A lock that ends before the response is refused like any other. See `api.locks.rows`.
+**Commits.** A dependency usually commits after the response has been sent, and a refusal would then roll back what the
+client takes for a success. So a request that has responded keeps each lock that it releases, even in a background task,
+until the writes under it have been committed or rolled back. A lock that ends before the response is refused like any
+other. See `api.locks.rows`.
 """
 
 from __future__ import annotations
 
+import os
 import sys
 from contextlib import suppress
 from functools import cache
 from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet, ref
 
-from coordlib.api.locks.acquisition import Acquisition
+from coordlib.api.locks.acquisition import Acquisition, moments
 from coordlib.api.locks.holds import Hold, context_holds, hold_listeners, hold_references
-from coordlib.api.locks.rows import open_writers
+from coordlib.api.locks.rows import forget_writers, late_commit_keeper, open_writers, request_moment
 from coordlib.api.owners import current_owner
 from coordlib.errors import CoordError
 from coordlib.integrations.starlette import STARLETTE
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.patches import Function, Library, PatchSet, PrivateName, When
-from coordlib.system.triggers import LOCK
+from coordlib.system.triggers import LOCK, START
 
 __all__ = ["cover_views"]
 
@@ -36,8 +38,10 @@ KEEP_SECONDS_MAX: Final = 30
 
 POLL_SECONDS: Final = 0.005
 
+_SCOPE_KEY: Final = "coordlib.responded"
+
 ANYIO: Final = Library("AnyIO", "4.16 to 4.17")
-RESPONSES: Final = PatchSet(STARLETTE, When.LOCKS)
+REQUESTS: Final = PatchSet(STARLETTE, When.LOCKS)
 THREADS: Final = PatchSet(ANYIO, When.LOCKS)
 _REASON: Final = "Finds the request for which a worker thread takes a lock."
 WORKER_STATE: Final = PrivateName(ANYIO, "anyio._core._eventloop", "threadlocals", _REASON, is_essential=False)
@@ -46,13 +50,12 @@ HOST_TASK: Final = PrivateName(ANYIO, "anyio", "CancelScope._host_task", _REASON
 
 _shared_holds: Final[WeakSet[Hold]] = WeakSet()
 _holders_limiters: Final[WeakKeyDictionary[object, Any]] = WeakKeyDictionary()  # by the default limiter of each loop
-_keeping: Final[set[asyncio.Task[None]]] = set()  # an event loop refers to its tasks only weakly
 
 
 @cache
 def cover_views() -> None:
     """
-    Install the patches now or, if FastAPI has not been imported, at the first lock after that.
+    Install the patches now or, if FastAPI has not been imported, at the first start or lock after that.
 
     Only a process with an ORM or a sequential map calls this. Its first such map needs no help with the locks that are
     already held, because the first read of a copy always catches up with the leader.
@@ -60,11 +63,13 @@ def cover_views() -> None:
     if "fastapi" in sys.modules:
         _install()
     else:
+        START.add("fastapi", _install)
         LOCK.add("fastapi", _install)
 
 
+@cache
 def _install() -> None:
-    RESPONSES.install()
+    REQUESTS.install()
     THREADS.install()
     hold_listeners.append(_share_with_request)
 
@@ -116,7 +121,21 @@ def _wrap_run_sync(run_sync: Function) -> Function:
 # -- commits
 
 
-@RESPONSES.wrapper(
+@REQUESTS.wrapper(
+    "starlette.applications",
+    "Starlette.__call__",
+    reason="Tells a request's reads from those of a test that shares its session.",
+    is_essential=False,
+)
+def _wrap_application(serve: Function) -> Function:
+    async def note_and_serve(*arguments: Any, **options: Any) -> None:
+        with request_moment.set(next(moments)):
+            await serve(*arguments, **options)
+
+    return note_and_serve
+
+
+@REQUESTS.wrapper(
     "starlette.responses",
     "Response.__call__",
     reason="Keeps a dependency's lock until the commit, or fails the request if that commit would be refused.",
@@ -125,47 +144,76 @@ def _wrap_run_sync(run_sync: Function) -> Function:
 )
 def _wrap_response(respond: Function) -> Function:
     async def respond_and_keep(response: Any, /, scope: Any, *arguments: Any, **options: Any) -> Any:
-        locks = _locks_of_request()
-        if getattr(response, "status_code", 200) < 400:
-            for lock in locks:
-                for writer in open_writers(lock):
-                    writer.check_commit()
-                    await writer.check_flush(lock)
-        try:
-            return await respond(response, scope, *arguments, **options)  # includes streaming and background tasks
-        finally:
-            for lock in filter(open_writers, locks):
-                _keep_until_commit(lock, scope)
+        if running_loop() is not None:
+            _begin_response(scope, is_success=getattr(response, "status_code", 200) < 400)
+        return await respond(response, scope, *arguments, **options)
 
     return respond_and_keep
 
 
-def _locks_of_request() -> set[Acquisition]:
-    """Return the caller's locks, except those that it has inherited, such as one around the whole server."""
-    holds = context_holds() if running_loop() is not None else []
-    return {hold.acquisition for hold in holds if hold in _shared_holds or hold.owner is current_owner()}
+def _begin_response(scope: Any, *, is_success: bool) -> None:
+    # Leave out the locks that the request has inherited, such as one around the whole server.
+    locks = {hold.acquisition for hold in context_holds() if hold in _shared_holds or hold.owner is current_owner()}
+    if is_success:
+        for lock in locks:
+            for writer in open_writers(lock):
+                writer.check_commit()
+                writer.check_flush(lock)
+    request = scope.get(_SCOPE_KEY)  # a middleware may pass the response on in one of its own
+    if request is None:
+        request = _RespondedRequest(scope.get("app"))
+        scope[_SCOPE_KEY] = request
+        if stack := scope.get("fastapi_middleware_astack"):  # FastAPI closes this after all dependencies
+            request.keeps_all_locks = is_success  # an error response may come when it is closed already
+            stack.push_async_callback(request.finish)
+    request.locks |= locks
+    late_commit_keeper.set(request.keep_until_commit)
 
 
-def _keep_until_commit(lock: Acquisition, scope: Any) -> None:
-    hold = Hold(lock=None, owner=None, acquisition=lock, is_block=False)
-    if not lock.retain(hold):
-        return
+class _RespondedRequest:
+    """
+    A request whose response has begun.
 
-    async def release_if_finished() -> None:
-        if not open_writers(lock):
-            with suppress(CoordError):  # the application's own hold has reported any loss
-                await lock.spec.node.arun(hold.release_gen())
+    Attributes:
+        locks: The locks that it held at that moment.
+        keeps_all_locks: Whether it also keeps the locks that it takes later. This ends with its dependencies, because
+            a test client may run the request in the test's own task.
+    """
 
-    async def wait_for_middleware() -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(KEEP_SECONDS_MAX):
-                while hold.is_open and open_writers(lock):
-                    await asyncio.sleep(POLL_SECONDS)
+    def __init__(self, app: object) -> None:
+        self.locks: set[Acquisition] = set()
+        self.keeps_all_locks = False
+        self._app = app
+        self._loop = asyncio.get_running_loop()
+        self._kept: list[Hold] = []
 
-    # FastAPI closes this stack after all dependencies. A middleware commits later still, and nothing reports that.
-    if stack := scope.get("fastapi_middleware_astack"):
-        stack.push_async_callback(release_if_finished)
-    waiting = asyncio.create_task(wait_for_middleware())
-    _keeping.add(waiting)
-    waiting.add_done_callback(_keeping.discard)
-    waiting.add_done_callback(lambda _: hold.abandon())
+    def keep_until_commit(self, lock: Acquisition) -> None:
+        """Keep a lock that is being released, if it has uncommitted writes. A worker thread may call this."""
+        if not (self.keeps_all_locks or lock in self.locks) or not open_writers(lock) or self._loop.is_closed():
+            return
+        hold = Hold(lock=None, owner=None, acquisition=lock, is_block=False)
+        if lock.retain(hold):
+            self._kept.append(hold)
+            waiting = asyncio.run_coroutine_threadsafe(_wait_for_commit(hold), self._loop)
+            waiting.add_done_callback(lambda _: hold.abandon())
+
+    async def finish(self) -> None:
+        """Release the locks whose transactions have ended with the dependencies."""
+        self.keeps_all_locks = False
+        # A test that overrides the session's dependency has removed the commit, and will roll back instead.
+        may_never_commit = getattr(self._app, "dependency_overrides", None) and "PYTEST_CURRENT_TEST" in os.environ
+        for hold in self._kept:
+            lock = hold.acquisition
+            if may_never_commit:
+                forget_writers(lock)
+            if not open_writers(lock):
+                with suppress(CoordError):  # the application's own hold has reported any loss
+                    await lock.spec.node.arun(hold.release_gen())
+
+
+async def _wait_for_commit(hold: Hold) -> None:
+    """Poll, because nothing reports a commit by a middleware."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(KEEP_SECONDS_MAX):
+            while hold.is_open and open_writers(hold.acquisition):
+                await asyncio.sleep(POLL_SECONDS)

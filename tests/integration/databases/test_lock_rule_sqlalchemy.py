@@ -140,6 +140,20 @@ def test_a_block_that_changes_nothing_is_unaffected(cluster: coordlib.Cluster, s
 
 
 @on_postgresql
+def test_a_query_may_flush_only_the_changes_from_before_the_lock(cluster: coordlib.Cluster, session: Session) -> None:
+    with cluster.lock("outer"):
+        session.add(Order(name="earlier"))
+        with cluster.lock("a"):
+            assert list(session.scalars(READ)) == ["earlier"]
+        session.commit()
+    with refused(), cluster.lock("a"):
+        session.add(Order(name="late"))
+        session.scalars(READ).all()
+    session.rollback()
+    assert rows(session) == ["earlier"]
+
+
+@on_postgresql
 @pytest.mark.parametrize("write", ["change", "flush"])
 def test_a_lost_lock_stops_the_commit(cluster: coordlib.Cluster, session: Session, write: str) -> None:
     order = save(session, "old")
@@ -403,6 +417,25 @@ def test_an_older_snapshot_is_harmless_unless_a_read_under_the_lock_precedes_a_w
             session.execute(READ)
             save(session, "fresh")
         assert rows(session) == ["blind", "fresh"]
+
+
+@on_servers
+@pytest.mark.parametrize("writer", ["same session", "another session"])
+def test_a_stale_read_stops_other_transactions_until_one_has_read_again(
+    cluster: coordlib.Cluster, engine: Engine, writer: str
+) -> None:
+    with Session(engine.execution_options(isolation_level="REPEATABLE READ")) as reader, Session(engine) as other:
+        session = reader if writer == "same session" else other
+        reader.execute(READ)
+        with cluster.lock("a"):
+            reader.execute(READ.execution_options(stream_results=True)).all()
+            reader.commit()
+            with refused("snapshot"):
+                save(session, "stale")
+            session.rollback()
+            session.execute(READ)
+            save(session, "fresh")
+        assert rows(session) == ["fresh"]
 
 
 @on_postgresql

@@ -242,6 +242,19 @@ def test_each_lock_refreshes_again_unless_it_protects_no_rows(
             assert session.get(Account, 1) is account and account.cents == 1
 
 
+def test_an_object_from_an_older_snapshot_is_refreshed_by_the_next_transaction(
+    cluster: Cluster, engine: Engine
+) -> None:
+    with Session(engine.execution_options(isolation_level="REPEATABLE READ"), expire_on_commit=False) as session:
+        session.get(Customer, 1)
+        pay(engine)
+        with cluster.lock("account"):
+            account = session.get_one(Account, 1)
+            assert account.cents == 0
+            session.commit()
+            assert session.scalars(select(Account)).one().cents == 1
+
+
 def test_a_lock_inside_a_transaction_refreshes_too(cluster: Cluster, engine: Engine) -> None:
     registered = create_engine(engine.url)
     with closing(SQLAlchemy("accounts", registered, is_durable=False)) as resource:

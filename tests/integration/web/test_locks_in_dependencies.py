@@ -21,7 +21,7 @@ from sqlalchemy import Engine, NullPool, create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from coordlib import Cluster
+from coordlib import Cluster, UsageError
 from coordlib.integrations.starlette import dependencies
 from tests.support.clusters import client_of
 from tests.support.databases import Postgres
@@ -138,6 +138,92 @@ def test_a_lock_that_outlasts_the_response_is_kept_until_the_commit(shop: Shop, 
     assert shop.post() == 200
     assert is_locked_at_commit == [True] and not shop.cluster.lock("account").locked()
     assert shop.balance() == 1
+
+
+@pytest.mark.parametrize("place", ["background task", "stream", "end of a dependency"])
+@pytest.mark.parametrize("has_middleware", [False, True])
+def test_a_lock_that_is_taken_after_the_response_is_kept_too(shop: Shop, place: str, has_middleware: bool) -> None:
+    def pay_under_lock(session: Session) -> str:
+        with shop.cluster.lock("account"):
+            pay(session)
+        return "paid"
+
+    def pay_at_end(session: Session = Depends(shop.session)) -> Iterator[Session]:
+        yield session
+        if place == "end of a dependency":
+            pay_under_lock(session)
+
+    @shop.app.post("/")
+    def view(tasks: BackgroundTasks, session: Session = Depends(pay_at_end)) -> Any:
+        pay(session)
+        if place == "background task":
+            tasks.add_task(pay_under_lock, session)
+        return StreamingResponse(map(pay_under_lock, [session] if place == "stream" else []))
+
+    if has_middleware:
+        shop.app.middleware("http")(pass_through)
+    assert (shop.post(), shop.balance()) == (200, 2)
+
+
+def test_a_write_at_the_end_of_a_dependency_keeps_the_lock(shop: Shop, lock: Any) -> None:
+    def pay_at_end(session: Session = Depends(shop.session), _: None = Depends(lock)) -> Iterator[None]:
+        yield
+        pay(session)
+
+    shop.app.post("/", dependencies=[Depends(pay_at_end)])(lambda: None)
+    assert (shop.post(), shop.balance()) == (200, 1)
+
+
+def test_a_test_that_runs_requests_in_its_own_task_still_follows_the_rule(shop: Shop) -> None:
+    shop.app.middleware("http")(pass_through)
+    shop.app.post("/", dependencies=[Depends(shop.async_lock)])(lambda: None)
+    plain = FastAPI()
+    plain.post("/")(lambda: None)
+
+    async def main(app: FastAPI) -> None:
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://shop") as client:
+            await client.post("/")
+        with Session(shop.engine) as session, pytest.raises(UsageError, match="released before"):
+            async with shop.cluster.lock("account"):
+                pay(session)
+
+    asyncio.run(main(shop.app))
+    asyncio.run(main(plain))
+
+
+@pytest.mark.parametrize("is_joined", [False, True])
+def test_a_test_may_replace_the_dependency_that_commits(shop: Shop, lock: Any, is_joined: bool) -> None:
+    @shop.app.post("/")
+    def view(session: Session = Depends(shop.session), _: None = Depends(lock)) -> None:
+        pay(session)
+
+    with shop.engine.connect() as connection, TestClient(shop.app) as client:
+        connection.begin()
+        with Session(connection if is_joined else shop.engine, join_transaction_mode="create_savepoint") as shared:
+            shop.app.dependency_overrides[shop.session] = lambda: shared
+            for _ in range(2):
+                assert client.post("/").status_code == 200
+                assert not shop.cluster.lock("account").locked()
+            assert shared.get_one(Account, 1).cents == 2
+            shared.commit()
+
+
+@pytest.mark.parametrize(("reads_first", "status"), [(False, 200), (True, 500)])
+def test_only_the_requests_own_snapshot_counts_in_a_tests_session(shop: Shop, reads_first: bool, status: int) -> None:
+    @shop.app.post("/")
+    def view(session: Session = Depends(shop.session)) -> None:
+        if reads_first:
+            session.get(Account, 2)
+        with shop.cluster.lock("account"):
+            pay(session)
+            session.commit()
+
+    with shop.engine.execution_options(isolation_level="REPEATABLE READ").connect() as connection:
+        connection.begin()
+        with Session(connection, join_transaction_mode="create_savepoint") as shared:
+            shop.app.dependency_overrides[shop.session] = lambda: shared
+            shared.get(Account, 3)
+            assert shop.post() == status
 
 
 def test_a_lost_lock_fails_the_request_before_its_response(shop: Shop) -> None:
