@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -30,6 +31,15 @@ def test_cluster_objects_with_the_same_directory_share_a_cluster_that_outlives_t
     monkeypatch.setenv("COORDLIB_MODE", "client")
     with coordlib.Cluster.from_env() as worker:
         assert worker.map("m")["k"] == 1
+
+
+@pytest.mark.slow
+def test_a_short_script_gets_the_lock_of_a_holder_that_has_died_with_its_member(tmp_path: Path) -> None:
+    settings = {"COORDLIB_LOCAL_DIR": str(tmp_path), "COORDLIB_ISOLATION": "thread", "COORDLIB_SESSION_TTL": "2"}
+    holder = f"import coordlib, os; coordlib.Cluster.from_env({settings}).lock('job').acquire(); os._exit(0)"
+    subprocess.run([sys.executable, "-c", holder], check=True, timeout=60)
+    with coordlib.Cluster.from_env(settings) as cluster, cluster.try_lock("job") as grant:
+        assert grant is not None
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,9 @@ from its session since the member started. A new leader *doubts* the grants of t
 serves no request that could observe one until its session reports or the grant ends.
 
 Neither part relies on a clock. A live holder commits its release and reports, and the session of a dead one expires.
+
+A sole member doubts too. It may run only as long as a short script, so a dead holder's session would never expire if
+every script found the lock busy and exited at once.
 """
 
 from __future__ import annotations
@@ -22,7 +25,6 @@ from coordlib.machine import commands
 from coordlib.machine.lock_records import AcquisitionRecord
 from coordlib.machine.locks import Locks
 from coordlib.machine.machine import Machine
-from coordlib.machine.members import MemberRegistry
 from coordlib.node.member.observed_locks import observed_by_command, observed_by_query
 from coordlib.wire.messages import RequestKind, WireRequest
 
@@ -53,9 +55,7 @@ class Doubts:
 
     def begin_term(self) -> None:
         """Start to doubt the grants of the sessions that have not reported. All earlier entries must be applied."""
-        members = self._machine.kind(MemberRegistry)
-        has_always_been_alone = members.version == 0 and len(members.records()) == 1
-        if not self._may_lack_copies or has_always_been_alone:
+        if not self._may_lack_copies:
             return
         for grant in self._machine.kind(Locks).all_grants():
             if grant.session not in self._reported and not grant.terms.delay_ms:  # a delay rules out a ticket

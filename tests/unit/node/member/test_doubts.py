@@ -7,7 +7,6 @@ import pytest
 from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
-from coordlib.machine.members import MemberRegistry
 from coordlib.machine.transactions import Transactions
 from coordlib.wire.messages import ReplyStatus, RequestKind
 from tests.support.harnesses.leader import TTL_MS, Leader, put
@@ -24,11 +23,9 @@ class Successor(Leader):
         acquire: bytes = Locks.acquire.encode(LOCK),
         *,
         has_restarted: bool = True,
-        members: tuple[str, ...] = ("n1", "n2", "n3"),
         limits: Limits | None = None,
     ) -> None:
         super().__init__(limits=limits, has_restarted=has_restarted)
-        self.machine.kind(MemberRegistry).set_founders([(name, "", b"") for name in members])
         self.apply()
         self.holder = self.open()
         self.other = self.open()
@@ -88,7 +85,6 @@ def test_only_queries_that_could_observe_a_doubted_grant_must_wait(query: bytes,
 
 def test_nothing_is_doubted_if_no_release_can_have_been_forgotten() -> None:
     assert not Successor(has_restarted=False).doubts()
-    assert not Successor(members=("n1",)).doubts()
     assert not Successor(Locks.claim.encode([LOCK], delay_ms=1000)).doubts()
 
 
