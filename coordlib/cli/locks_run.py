@@ -262,6 +262,8 @@ class _Command:
         child = self._pid if self._guardian.poll() is None else None
         if self._guardian.was_killed:
             self._waits_for_descendants = True
+        if self._waits_for_descendants:
+            self._pids |= self._guardian.jobs()
         # A descendant that has outlived its parent and left our session is a daemon, and is normally left alone. After
         # a signal it still counts as part of the command, because the signal may be what has killed its parent.
         self._pids = system.process_tree(child, self._pids, include_daemons=self._waits_for_descendants)

@@ -23,7 +23,7 @@ from typing import Any
 from coordlib.errors import StartError
 from coordlib.system import fork, guardian_process
 from coordlib.system.polling import POLLIN, open_poll
-from coordlib.system.processes import set_session_process
+from coordlib.system.processes import children_of, process_tree, set_session_process
 
 __all__ = ["Guardian"]
 
@@ -90,6 +90,10 @@ class Guardian:
                 self.was_killed = True
                 self.returncode = -signal.SIGKILL
         return self.returncode
+
+    def jobs(self) -> set[int]:
+        """Return the ids of the command's descendants, even those whose parent has exited, but not of its daemons."""
+        return process_tree(None, children_of(self._process.pid), include_daemons=False)
 
     def spare_descendants(self) -> None:
         """Let the processes that the command has left in the background outlive this one."""

@@ -213,9 +213,17 @@ def process_tree(root: int | None, earlier: set[int], *, include_daemons: bool) 
             is_zombie = _stat_after_command(pid).startswith(b" Z")
             if pid not in tree and not is_zombie:
                 tree.add(pid)
-                for thread in os.listdir(f"/proc/{pid}/task"):
-                    pending += map(int, _read_proc(f"{pid}/task/{thread}/children").split())
+                pending += children_of(pid)
     return tree
+
+
+def children_of(pid: int) -> set[int]:
+    """Return the ids of a process's children. The result is empty on other systems than Linux."""
+    children: set[int] = set()
+    with suppress(OSError):  # it has just exited
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            children.update(map(int, _read_proc(f"{pid}/task/{thread}/children").split()))
+    return children
 
 
 def _stat_after_command(pid: int) -> bytes:

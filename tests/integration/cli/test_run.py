@@ -164,6 +164,17 @@ def test_a_lost_lock_stops_the_command_and_its_children_even_if_they_ignore_sigt
     assert wrapper.returncode == 123 and "the command was stopped" in errors
 
 
+@pytest.mark.slow
+@needs_linux("signalling the descendants of a command")
+def test_a_stop_signal_reaches_a_job_whose_parent_has_exited() -> None:
+    script = "echo $(sleep 1000 > /dev/null 2>&1 & echo $!); exec sleep 1000"
+    with running("a", "--", "sh", "-c", script) as wrapper:
+        job = int(read_line(wrapper))
+        wrapper.terminate()
+        wrapper.wait()
+        assert has_ended(job)
+
+
 FAMILY = """
 sleep 1000 & child=$!
 setsid sleep 1000 & leader=$!
