@@ -11,9 +11,12 @@ from coordlib.machine.maps import LEASES_MAP, Maps
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.sessions import Sessions
 from coordlib.node.process.restore import skip_ahead
+from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import RequestKind
+from tests.simulation.locks import acquire_gen
 from tests.support.harnesses.leader import Leader
 from tests.support.harnesses.machine import MachineDriver, restore, snapshot
+from tests.support.harnesses.node import run
 
 DATE_MS = 1_800_000_000_000
 TOKEN = 6_431_040_000_000  # 100 for each millisecond from the start of 2025 to `DATE_MS`
@@ -70,6 +73,15 @@ def test_a_held_request_is_granted_after_the_continuation_even_if_a_member_is_do
     leader.service.observe_clock("n1", DATE_MS + 1000, leader.now)
     leader.apply()
     assert leader.machine.kind(Locks).grants == TOKEN + 100_001
+
+
+def test_a_cluster_that_forms_without_one_of_its_members_begins_at_the_date() -> None:
+    with World(1) as world:
+        for name in ("n1", "n2"):
+            world.start_member(name, bootstrap=True)
+        client = world.start_client("c1")
+        world.run(5000)
+        assert run(client, acquire_gen(client, "door", None)).token > 10**12
 
 
 @pytest.mark.parametrize("wrong_ms", [0, YEAR_9999_MS])
