@@ -29,7 +29,7 @@ def running_store() -> Iterator[tuple[coordlib.Cluster, httpx.Client]]:
             ROOT_URLCONF=f"{__package__}.store.views",
             ALLOWED_HOSTS=["store"],
             DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", **database}},
-            EMAIL_BACKEND="django.core.mail.backends.locmem.EmailBackend",
+            MAILERS={"default": {"BACKEND": "django.core.mail.backends.locmem.EmailBackend"}},
             MIDDLEWARE=["coordlib.contrib.django.TransactionMiddleware"],  # registers the database
             COORDLIB_HANDLE=cluster,
             COORDLIB_PATHS=[],  # nothing joins over HTTP

@@ -98,6 +98,8 @@ class Members:
         kernels = [self.world.start_member(name).kernel for name in names]
         others = len(self.world.up_members) - 1
         self.until(lambda: all(k.has_usable_leader and len(k.reachable_members()) == others for k in kernels))
+        self.until(lambda: self.world.leader is not None and self.world.leader.kernel.group.service.is_ready)
+        self.until(lambda: all(k.group.machine.applied_index == self.log.last_index for k in kernels))
         for kernel in kernels:
             kernel.group.log = ReadInterceptor(kernel.log, self.reads)
 

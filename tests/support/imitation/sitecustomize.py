@@ -14,6 +14,7 @@ import os
 import resource
 import select
 import selectors
+import shutil
 import signal
 import socket
 import stat
@@ -140,6 +141,7 @@ def _imitate_windows() -> None:
         return any(stat.S_ISFIFO(fstat(file).st_mode) for file in files)
 
     _remove(_ONLY_POSIX)
+    vars(shutil).update(_rmtree_impl=vars(shutil)["_rmtree_unsafe"])  # it has chosen the one that needs O_NONBLOCK
     sys.modules.update(dict.fromkeys(("fcntl", "resource", "pwd", "grp", "termios")))  # type: ignore[arg-type]
     vars(socket).update(socketpair=socketpair)
     _refuse(select, "select", has_pipes, errno.ENOTSOCK)
