@@ -113,9 +113,9 @@ class Hold:
         keeper = current_keeper(acquisition.spec.node)
         if keeper is not None and self.is_open:
             keeper.keep(acquisition)  # inside a transaction, the lock stays held until the transaction has finished
-        keep_until_commit = late_commit_keeper.get()
-        if keep_until_commit is not None and self.is_open:
-            keep_until_commit(acquisition)
+        request = late_commit_keeper.get()
+        if request is not None and self.is_open:
+            request.keep_until_commit(acquisition)
         was_held = acquisition.state != GrantState.LOST  # read this first, because `drop` may change it to RELEASED
         users_left = acquisition.drop(self)
         if users_left is None:

@@ -31,6 +31,7 @@ from coordlib.api.locks.grants import Grant, cancel_task
 from coordlib.api.locks.holds import Hold, context_holds, current_keeper, hold_references
 from coordlib.api.locks.inspection import Contender, LockInfo
 from coordlib.api.locks.nested_reads import acquire_nested_gen
+from coordlib.api.locks.rows import late_commit_keeper
 from coordlib.api.locks.spec import LockSpec
 from coordlib.api.owners import Owner, current_owner, has_finished
 from coordlib.errors import (
@@ -134,6 +135,8 @@ class LockBase:
         if self._spec.on_lost is cancel_task and not is_awaited:
             raise FlavourError("a thread cannot be cancelled: on_lost=cancel_task needs `async with`")
         triggers.LOCK.fire()
+        if request := late_commit_keeper.get():
+            request.check_acquisition(self._spec)
         owner = current_owner()
         attempt = self._new_acquisition(  # this sends nothing yet
             self._spec, timeout, owner, context_holds, blocks_thread=not is_awaited, is_reentrant=self._is_reentrant

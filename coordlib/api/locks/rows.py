@@ -4,7 +4,7 @@ The rule by which a lock protects the rows that an ORM changes under it.
 Invariant: a database transaction that has written under a lock commits only while that lock is held. Otherwise the next
 holder would read the old rows, and one of the two would overwrite the other. For the same reason, a transaction cannot
 write under a lock after a *stale read* there, which is one from a snapshot that is older than the lock. Nor can any
-other transaction, until the rows have been read again, because the application may still have the stale values.
+other transaction, until there has been a fresh read, because the application may still have the stale values.
 
 The adapters in `coordlib.integrations.lock_rule` keep a `WatchedTransaction` for each transaction of an ORM, report its
 statements, and call `check_commit`. `Hold.release_gen` calls `explain_early_release`. Databases that take part in one
@@ -22,11 +22,12 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, MutableMapping, Sequence
 from contextvars import ContextVar
-from typing import Final
+from typing import Final, Protocol
 from weakref import WeakKeyDictionary, WeakSet
 
 from coordlib.api.locks.acquisition import Acquisition, moments
 from coordlib.api.locks.grants import GrantState
+from coordlib.api.locks.spec import LockSpec
 from coordlib.api.owners import Owner, current_owner, has_finished
 from coordlib.errors import UsageError
 from coordlib.sql.lexer import Dialect
@@ -43,6 +44,7 @@ from coordlib.sql.vocabulary import QUERY_STARTS, ROW_CHANGES
 
 __all__ = [
     "UNSEEN",
+    "LateCommitKeeper",
     "Snapshot",
     "WatchedStatements",
     "WatchedTransaction",
@@ -69,11 +71,21 @@ _writers: Final[WeakKeyDictionary[Acquisition, WeakSet[WatchedTransaction]]] = W
 stale_reads: Final[WeakKeyDictionary[Acquisition, str]] = WeakKeyDictionary()
 """The locks whose latest read was stale, each with the error message for a write."""
 
-late_commit_keeper: Final = ContextVar[Callable[[Acquisition], None] | None]("coordlib_late_commits", default=None)
-"""A function that is called with each lock that the caller is about to release, and may keep it until a commit."""
-
 request_moment: Final = ContextVar("coordlib_request_moment", default=-1)
 """When the current web request began, from `moments`, if that is known."""
+
+
+class LateCommitKeeper(Protocol):
+    """A web request that has responded, and so keeps its locks until their writes have been committed."""
+
+    def keep_until_commit(self, lock: Acquisition) -> None:
+        """Keep a lock that is about to be released, if it has uncommitted writes."""
+
+    def check_acquisition(self, spec: LockSpec) -> None:
+        """Raise `UsageError` if waiting for a lock could deadlock with those that are being kept."""
+
+
+late_commit_keeper: Final = ContextVar[LateCommitKeeper | None]("coordlib_late_commits", default=None)
 
 
 def snapshot_after(snapshot: Snapshot | None, text: str, dialect: Dialect) -> Snapshot | None:

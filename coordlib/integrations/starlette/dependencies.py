@@ -24,8 +24,9 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 from coordlib.api.locks.acquisition import Acquisition, moments
 from coordlib.api.locks.holds import Hold, context_holds, hold_listeners, hold_references
 from coordlib.api.locks.rows import forget_writers, late_commit_keeper, open_writers, request_moment
+from coordlib.api.locks.spec import LockSpec
 from coordlib.api.owners import current_owner
-from coordlib.errors import CoordError
+from coordlib.errors import CoordError, UsageError
 from coordlib.integrations.starlette import STARLETTE
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.patches import Function, Library, PatchSet, PrivateName, When
@@ -167,12 +168,12 @@ def _begin_response(scope: Any, *, is_success: bool) -> None:
             request.keeps_all_locks = is_success  # an error response may come when it is closed already
             stack.push_async_callback(request.finish)
     request.locks |= locks
-    late_commit_keeper.set(request.keep_until_commit)
+    late_commit_keeper.set(request)
 
 
 class _RespondedRequest:
     """
-    A request whose response has begun.
+    A request whose response has begun. It is a `LateCommitKeeper`, whose methods a worker thread may call.
 
     Attributes:
         locks: The locks that it held at that moment.
@@ -188,7 +189,6 @@ class _RespondedRequest:
         self._kept: list[Hold] = []
 
     def keep_until_commit(self, lock: Acquisition) -> None:
-        """Keep a lock that is being released, if it has uncommitted writes. A worker thread may call this."""
         if not (self.keeps_all_locks or lock in self.locks) or not open_writers(lock) or self._loop.is_closed():
             return
         hold = Hold(lock=None, owner=None, acquisition=lock, is_block=False)
@@ -196,6 +196,20 @@ class _RespondedRequest:
             self._kept.append(hold)
             waiting = asyncio.run_coroutine_threadsafe(_wait_for_commit(hold), self._loop)
             waiting.add_done_callback(lambda _: hold.abandon())
+
+    def check_acquisition(self, spec: LockSpec) -> None:
+        self._kept = [hold for hold in self._kept if hold.is_open]
+        for hold in self._kept:
+            lock = hold.acquisition
+            # Locks that the application takes one after the other would overlap, and deadlock only under load.
+            can_deadlock = spec.keys == lock.spec.keys or (spec.protects_rows and not spec.is_internal)
+            if not open_writers(lock):
+                hold.abandon()  # now, because the caller's wait may block the loop that polls
+            elif can_deadlock and lock not in self.locks:
+                raise UsageError(
+                    f"lock {spec.name!r} was not acquired, because this request has responded, and must keep lock "
+                    f"{lock.name!r} until the changes made under it are committed. Commit inside that lock's block"
+                )
 
     async def finish(self) -> None:
         """Release the locks whose transactions have ended with the dependencies."""

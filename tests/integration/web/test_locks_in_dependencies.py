@@ -165,6 +165,22 @@ def test_a_lock_that_is_taken_after_the_response_is_kept_too(shop: Shop, place: 
     assert (shop.post(), shop.balance()) == (200, 2)
 
 
+@pytest.mark.parametrize("second", ["account", "another"])
+def test_a_request_that_keeps_a_lock_from_after_its_response_is_refused_another(shop: Shop, second: str) -> None:
+    def pay_twice(session: Session) -> None:
+        for name in ("account", second):
+            with shop.cluster.lock(name):
+                pay(session)
+
+    @shop.app.post("/")
+    def view(tasks: BackgroundTasks, session: Session = Depends(shop.session)) -> None:
+        tasks.add_task(pay_twice, session)
+
+    with pytest.raises(UsageError, match="must keep lock 'account'"):
+        TestClient(shop.app).post("/")
+    assert shop.balance() == 0
+
+
 def test_a_write_at_the_end_of_a_dependency_keeps_the_lock(shop: Shop, lock: Any) -> None:
     def pay_at_end(session: Session = Depends(shop.session), _: None = Depends(lock)) -> Iterator[None]:
         yield
