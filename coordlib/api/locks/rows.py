@@ -90,7 +90,7 @@ late_commit_keeper: Final = ContextVar[LateCommitKeeper | None]("coordlib_late_c
 
 def snapshot_after(snapshot: Snapshot | None, text: str, dialect: Dialect) -> Snapshot | None:
     """Return a transaction's snapshot after a statement. Until it meets a lock, nothing else is kept about it."""
-    if snapshot is not None and len(text) > ENDING_LENGTH_MAX:
+    if dialect is Dialect.OTHER or (snapshot is not None and len(text) > ENDING_LENGTH_MAX):
         return snapshot
     word = first_word(text)
     if ends_transaction(text, word, dialect):
