@@ -106,14 +106,15 @@ def test_a_wait_raises_if_the_caller_has_lost_another_lock() -> None:
 
 def test_an_unanswered_request_may_take_a_lock_until_its_lost_session_ends() -> None:
     def main(cluster: coordlib.Cluster) -> None:
-        sim.cut("n1", "waiter", one_way=True)
-        sim.after(0.1, lambda: sim.crash("n1"))
+        for member in ("n1", "n2", "n3"):
+            sim.cut(member, "waiter", one_way=True)
+            sim.after(0.1, lambda member=member: sim.isolate(member))
         sim.after(3, sim.heal)
         with pytest.raises(coordlib.LockTimeout, match="lost session"), cluster.lock("a", timeout=4):
             pass
         assert cluster.lock("a").acquire(timeout=3)
 
-    with Simulation(1, members=1, session_ttl=3) as sim:
+    with Simulation(1, members=3, session_ttl=3) as sim:
         application = sim.start("waiter", main)
         sim.run_until(lambda: application.is_done, seconds=60)
 

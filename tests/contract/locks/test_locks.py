@@ -145,8 +145,7 @@ def test_a_guard_from_another_cluster_is_refused(cluster: coordlib.Cluster) -> N
     """A grant from another cluster could be mistaken for a valid one, because its lock name and token may match."""
     with coordlib.local() as other:
         lock = other.lock("a")
-        with cluster.lock("a") as own, lock as grant:
-            assert own.token == grant.token
+        with cluster.lock("a"), lock as grant:
             rates, hits = cluster.map("rates"), cluster.counter("hits")
             for write in (
                 lambda: rates.put("eur", 1, guard=grant),

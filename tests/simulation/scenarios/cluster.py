@@ -16,11 +16,12 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from hashlib import sha256
 from typing import Any, Final
+from unittest.mock import patch
 
 from coordlib.config.model import Timing, Tuning
 from coordlib.errors import CoordError
-from coordlib.machine.locks import Locks
 from coordlib.node.client.kernel import ClientKernel
+from coordlib.node.member.profiles import Profiles
 from coordlib.node.network.links import Links
 from coordlib.storage.base import DiskIdentity
 from coordlib.testing.disk import CrashNow, SimulatedFileSystem
@@ -186,12 +187,6 @@ class ScriptedMember(_ScriptedProcess, MemberProcess):
         super().__init__(cluster, name, disk, bootstrap=bootstrap, is_damaged=name in cluster.damaged)
         cluster.damaged.discard(name)
         self.client = ScriptedClient(cluster, name, [cluster.members[name]], has_session=cluster.has_sessions)
-        if not cluster.continues_tokens:
-            # Behave as in the middle of an upgrade, so that a log has only the entries that its script has caused.
-            is_known_to_all = self.kernel.profiles.is_known_to_all
-            self.kernel.profiles.is_known_to_all = lambda machine, command: (  # type: ignore[method-assign]
-                machine.decode(command)[0] is not Locks.continue_tokens and is_known_to_all(machine, command)
-            )
 
     def _draw_election_timeout(self, low: int, high: int) -> int:
         timeouts = self.cluster.election_timeouts.get(self.name)
@@ -325,14 +320,19 @@ class ScriptedCluster(ScriptedNetwork):
         self.allowed_counters: set[str] = set()  # exceptions to FORBIDDEN_COUNTERS
         self.unsynced_data = "lose"  # in a power cut: lose, keep or tear
         self.has_sessions = has_sessions
-        self.continues_tokens = continues_tokens
+        # Behave as in the middle of an upgrade, so that a log has only the entries that its script has caused.
+        self._upgrade = patch.object(
+            Profiles, "is_known_to_all", Profiles.is_known_to_all if continues_tokens else lambda *_: False
+        )
 
     def __enter__(self) -> ScriptedCluster:
         logger = logging.getLogger("coordlib")
         self._was_logger_disabled, logger.disabled = logger.disabled, True
+        self._upgrade.start()
         return self
 
     def __exit__(self, *details: object) -> None:
+        self._upgrade.stop()
         super().__exit__(*details)
         logging.getLogger("coordlib").disabled = self._was_logger_disabled
 
