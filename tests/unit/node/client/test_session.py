@@ -690,3 +690,18 @@ def test_a_command_in_doubt_keeps_its_sequence_if_an_attempt_may_still_arrive(cl
     (second,) = client.lead("n2")
     doubt(client, second)
     assert client.tick(module.IN_DOUBT_RESEND_MS) == [first]
+
+
+def test_a_command_in_doubt_times_out_once_it_holds_up_the_commands_behind_it(client: Client) -> None:
+    doubted = client.call()
+    client.flush()
+    (resent,) = client.lead("n2")
+    doubt(client, resent)
+    client.call()
+    (later,) = client.flush()
+    client.refuse(later, Overloaded("take in replies"))
+    client.tick(1)
+    assert isinstance(doubted.error, CommitTimeout)
+    client.call()
+    (unblocked,) = client.flush()
+    assert unblocked.acknowledged == unblocked.sequence
