@@ -30,6 +30,7 @@ from tests.support.long_lived import (
     HUGE_TIMEOUT,
     POLL_SECONDS,
     TURN_SECONDS,
+    Block,
     Feature,
     Handler,
     LockBlock,
@@ -337,6 +338,10 @@ def test_work_that_never_ends_costs_no_more_than_the_timeout(scene: Scene, featu
 
     scene.second.use(feature)
     scene.submit(feature, 2)
+    if isinstance(feature, Block) and feature.is_exclusive:  # its lock passes on only when the block ends
+        scene.settle()
+        assert scene.second.seen == []
+        scene.first.continue_job()
     scene.second.expect(did(1, 2) if feature.redelivers else did(2))
 
 
