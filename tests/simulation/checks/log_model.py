@@ -398,7 +398,10 @@ class _Windows:
             wrong = f"overlaps with lease {rivals[0].number} of another name, although the layout has a free worker"
         elif last is not None and begin < last.until:
             wrong = f"overlaps with a window up to {last.until}"
-        elif last is not None and not (last.is_free(now) or last.is_returned or self._is_stranded(name, last)):
+        elif last is not None and not (
+            # A joined lease may be ahead of the date, and its window then follows one that has not ended yet.
+            joined or last.is_free(now) or last.is_returned or self._is_stranded(name, last)
+        ):
             wrong = f"has a worker that lease {last.number} holds until {last.until}, {last.offset} ahead of the date"
         elif self._is_excluded(name, worker):
             wrong = "has an excluded worker"
