@@ -38,7 +38,6 @@ CONNECTIONS: Final = PrivateName(
 )
 
 _WATCHED: Final = "coordlib_changes"  # the attribute of a `Session` that has its `_Changes`, until its transaction ends
-_JOINED: Final = "coordlib_joined"  # the same for the connections whose transactions it has joined
 
 
 class _Changes(WatchedTransaction):
@@ -182,7 +181,6 @@ def _connections_of(transaction: SessionTransaction) -> list[tuple[Connection, b
 
 def _note_begin(session: Session, transaction: SessionTransaction, begun: Connection) -> None:
     if transaction.parent is None and (begun, True) in _connections_of(transaction):
-        vars(session).setdefault(_JOINED, []).append(begun)
         connections.restart_joined(begun, is_end=False)
 
 
@@ -216,5 +214,6 @@ def _note_commit(session: Session) -> None:
 def _note_end(session: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None:
         vars(session).pop(_WATCHED, None)
-        for connection in vars(session).pop(_JOINED, ()):
-            connections.restart_joined(connection, is_end=True)
+        for connection, is_joined in _connections_of(transaction):
+            if is_joined:
+                connections.restart_joined(connection, is_end=True)
