@@ -111,7 +111,7 @@ class LayoutPool:
         self, name: bytes, generator: GeneratorState, session: int, now: int, floor: int, records: int, room: int
     ) -> PoolChoice | None:
         """
-        Choose a free worker for `name`, or one that `session` already holds. Return None if there is neither.
+        Choose a free worker for `name`, one that `session` already holds, or a stranded one. Otherwise, return None.
 
         Args:
             floor: The earliest time at which the window may begin.
@@ -138,6 +138,11 @@ class LayoutPool:
 
         free = (each for each in self._find_free(generator, now) if room > 0 or self._has_record(name, each))
         worker = min(islice(free, _CANDIDATES_MAX), key=rank, default=None)
+        if worker is None and joined is None:
+            stranded = (
+                each for each in self._find_stranded(generator, now) if room > 0 or self._has_record(name, each)
+            )
+            worker = min(stranded, key=rank, default=None)
         if worker is None:
             return joined
         begin = max(floor, self._summaries.get(worker, _UNUSED).until)
@@ -150,6 +155,15 @@ class LayoutPool:
             pooled = self._summaries.get(worker, _UNUSED)
             is_stranded = pooled.free_at - now > self.window_max
             if pooled.held_until <= now and not is_stranded:
+                yield worker
+
+    def _find_stranded(self, generator: GeneratorState, now: int) -> Iterator[int]:
+        """Yield the workers that are held only by leases from before the date went back."""
+        horizon = now + self.window_max
+        for worker, pooled in self._summaries.items():
+            if pooled.free_at <= horizon or generator.exclusion.has_worker(worker):
+                continue
+            if not any(now < use.held_until <= horizon for use in self._uses[worker].values()):
                 yield worker
 
     def _find_joinable(

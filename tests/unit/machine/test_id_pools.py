@@ -119,6 +119,15 @@ def test_an_expired_lease_does_not_grow_into_a_later_one_when_the_date_is_set_ba
         pool.renew(ann, b"orders", expired)
 
 
+def test_names_take_over_stranded_workers_after_each_others_windows() -> None:
+    pool = Pool(worker_bits=1)
+    earlier = [pool.lease(pool.open(), name) for name in (b"orders", b"refunds")]
+    pool.run(0, MemberRegistry.log_time.encode(DATE_MS - 3_600_000))
+    later = [pool.lease(pool.open(), name) for name in (b"refunds", b"invoices")]
+    assert {window.worker for window in later} == {0, 1}
+    assert min(window.from_unit for window in later) >= max(window.until_unit for window in earlier)
+
+
 def test_processes_that_come_and_go_do_not_use_up_the_records() -> None:
     pool = Pool(worker_bits=6, limits=Limits(id_workers_max=60))
     for _ in range(30):
