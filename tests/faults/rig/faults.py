@@ -268,13 +268,13 @@ async def _upgrade(nemesis: Nemesis) -> Effect:
     """
     fleet = nemesis.fleet
     names = nemesis.rng.sample(list(fleet.builds), len(fleet.builds))
-    await _fill_history(nemesis, writes=2 * HISTORY_MAPS)
     if fleet.builds[fleet.members[0]] == CURRENT_BUILD:
         clients = [name for name in names if name not in fleet.members]
         for name in clients:
             is_current = fleet.builds[name] == CURRENT_BUILD
             await _change_build(nemesis, [name], fleet.first_build if is_current else CURRENT_BUILD)
         return Effect(bool(clients), {"clients upgraded or rolled back": len(clients)})
+    await _fill_history(nemesis, writes=2 * HISTORY_MAPS)
     last_member = nemesis.rng.choice(fleet.members)
     others = [name for name in names if name != last_member]
     await _change_build(nemesis, others, CURRENT_BUILD)
