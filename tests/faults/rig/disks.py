@@ -22,7 +22,7 @@ from typing import Final
 
 from tests.faults.rig.workspace import command
 
-__all__ = ["DiskError", "LoopDisk", "PlainDisk"]
+__all__ = ["SIZE_BYTES", "DiskError", "LoopDisk", "PlainDisk"]
 
 SIZE_BYTES: Final = 128 << 20
 _SHUTDOWN: Final = 0x8004587D

@@ -16,7 +16,7 @@ from typing import Final
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.testing.etcd import EtcdCluster
 from tests.faults.rig.capabilities import DISKS, SHIM
-from tests.faults.rig.disks import LoopDisk, PlainDisk
+from tests.faults.rig.disks import SIZE_BYTES, LoopDisk, PlainDisk
 from tests.faults.rig.faults import FAULTS, NETWORK, NODES, Effect, Fault, Nemesis
 from tests.faults.rig.fleet import Fleet, LivenessError
 from tests.faults.rig.netns import NamespaceNetwork
@@ -173,7 +173,9 @@ async def _fleet(
         shims = {name: Shim(library, directory / f"{name}.shim") for name in (*members, *clients)}
     disks: dict[str, LoopDisk] | dict[str, PlainDisk]
     if DISKS in settings.capabilities:
-        disks = {name: LoopDisk(directory / name) for name in members}
+        # An upgrade fills the history, and a member needs five times the size of its state and history.
+        size_bytes = SIZE_BYTES * (3 if "upgrade" in settings.faults else 1)
+        disks = {name: LoopDisk(directory / name, size_bytes) for name in members}
     else:
         disks = {name: PlainDisk(directory / name) for name in members}
     fleet = Fleet(
