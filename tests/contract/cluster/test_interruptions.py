@@ -111,7 +111,8 @@ def _close_on_alarm(*, exits: bool, after: float) -> None:
     def stop(*_: object) -> None:
         cluster.close()
         driver: Any = cluster._node.current_driver
-        still_running.append(driver is not None and driver.is_running)
+        is_in_block = cluster._node.activities.needs_locks()  # closing then continues once the block has ended
+        still_running.append(driver is not None and driver.is_running and not is_in_block)
         if exits or driver is None:  # otherwise start() would reopen the cluster
             sys.exit()
 
