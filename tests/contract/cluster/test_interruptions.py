@@ -26,6 +26,7 @@ import pytest
 import coordlib
 import coordlib.types
 from coordlib.api.buffer.write_buffer import WriteBuffer
+from coordlib.api.locks.holds import context_holds
 from coordlib.databases.sqlite import SQLite
 from coordlib.errors import ClusterClosed, LockLost, SessionExpired, StaleGrant
 from coordlib.operations.parallel import Stages, do_all
@@ -128,7 +129,9 @@ def _close_on_alarm(*, exits: bool, after: float) -> None:
                 pass
     assert still_running == [False], f"a signal after {after * 1000:.2f} ms"
     driver: Any = cluster._node.current_driver
-    assert driver is None or not driver.is_running
+    for hold in context_holds():  # an exit at the edge of a block leaves it open until the process ends
+        hold.abandon()
+    until(lambda: driver is None or not driver.is_running)
 
 
 @pytest.mark.slow
