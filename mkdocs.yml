@@ -88,6 +88,7 @@ nav:
           - guide/consistency.md
           - guide/ids.md
           - guide/events.md
+          - guide/aggregates.md
       - Commit together:
           - guide/transactions.md
           - Django: guide/django.md
