@@ -12,6 +12,7 @@ transaction unless it has been decided already.
 Start reading at `commit` (the initiator's side), then `service_branches` (a participant's side) and `recovery`. All
 three are written as generators that yield requests and the application's own I/O. `gtid` explains how transactions and
 their branches are named. `effects` and `savepoints` decide what a partial rollback means for the commit.
+`callee_events` brings the events that callees append into the decision.
 
 This package has no threads, tasks, sockets or clocks of its own. The database adapters are in `coordlib.databases`.
 """

@@ -6,7 +6,7 @@ but yield each step and receive its result.
 
 The transaction's writes to the cluster's own data, such as maps, are in `tx.change`. DECIDE is the entry in the
 replicated log that applies those writes, and so commits the transaction. RESOLVE is the entry that aborts it, unless
-DECIDE came first.
+DECIDE came first. The events that callees have appended arrive with their votes, and are added to `tx.change`.
 
 A participant answers PREPARE with its vote. Unless it refuses, `participant.prepared` then lists the branches that it
 has prepared. If it has written nothing, it votes READ_ONLY and ends at once, and the list is empty.
@@ -51,6 +51,7 @@ from coordlib.machine.transactions import NO_DEADLINE, Transactions
 from coordlib.operations.request import Do, OpGen, Pause, Request, Together
 from coordlib.operations.special_requests import Decision
 from coordlib.txn.branches import BranchFailed, Finish
+from coordlib.txn.callee_events import EventsClash
 from coordlib.txn.calls import written_by
 from coordlib.txn.commit_context import CommitContext, MeasuredRound, Unfinished
 from coordlib.txn.commit_errors import (
@@ -298,6 +299,7 @@ def _commit_prepared_gen(tx: TransactionRecord, context: CommitContext) -> OpGen
     """Log the decision and finish the branches, once all participants have prepared or voted READ_ONLY."""
     if not any(participant.prepared for participant in tx.participants):
         return (yield from _commit_state_only_gen(tx, context))
+    yield from _add_callee_events_gen(tx, context)
     yield from _pin_and_check_locks_gen(tx, context)
     context.count("two_phase")
     context.count("log_entries")
@@ -435,6 +437,33 @@ def _is_preparing_disabled(error: BaseException | None) -> bool:
 def _is_partial_commit(error: BaseException) -> bool:
     """Return True if a branch has voted NO, but some of its work may have been committed all the same."""
     return isinstance(error, BranchFailed) and isinstance(error.for_caller, HeuristicOutcome)
+
+
+def _add_callee_events_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
+    """
+    Add the events that have arrived with the votes to `tx.change`. After an error, all branches have been rolled back.
+
+    Raises:
+        TransactionAborted: The events cannot be merged (see `callee_events`).
+        UsageError: The transaction is read-only, or the events belong on another shard.
+    """
+    callee = tx.events.appending_callee()
+    if callee is None:
+        return
+    read_only = [participant for participant in tx.participants if not participant.prepared]
+    try:
+        if tx.is_read_only:
+            raise not_read_only_error(callee.label, "has appended events")
+        writes, conditions = tx.events.merge_for_decision(tx.change.writes, tx.change.conditions)
+        tx.change = tx.change._replace(writes=tuple(writes), conditions=tuple(conditions))
+        if tx.adopt_events is not None:
+            tx.adopt_events()
+    except EventsClash as clash:
+        yield from abort_gen(tx, context, ended=read_only)
+        raise aborted_error(tx, context, "doomed", str(clash)) from None
+    except UsageError:
+        yield from abort_gen(tx, context, ended=read_only)
+        raise
 
 
 def _prepared_branches(tx: TransactionRecord) -> list[BranchKey]:

@@ -7,8 +7,8 @@ caller's side of this exchange, and `service_branches` has the service's side.
 
 On the wire, the body of a call is the CBOR array ``[1, verb, service, gtid, branch_number, seq, deadline_ms, operation,
 payload, may_wait]``, to which a CALL may add `ServiceCall.locks`. The reply is ``[1, status, payload]``, to which a
-vote may add `ServiceReply.databases_read`, and a result its `CallReport`. The first number is the format, which must
-match.
+vote may add `ServiceReply.databases_read` and then `ServiceReply.events`, and a result its `CallReport`. The first
+number is the format, which must match.
 
 =========  ==============================================================  =======================================
 verb       request                                                         replies
@@ -35,6 +35,8 @@ from typing import Any, Final, NamedTuple
 
 from coordlib.cbor import CBORError, decode_untrusted, encode
 from coordlib.errors import RemoteProtocolError
+from coordlib.machine.commands import Part
+from coordlib.machine.streams import Streams
 from coordlib.operations.request import Request
 from coordlib.operations.special_requests import QueuedCall
 from coordlib.txn.aborts import text_of_error
@@ -44,12 +46,14 @@ from coordlib.wire.messages import RequestKind
 
 __all__ = [
     "EXECUTION_MIN",
+    "TAKES_EVENTS",
     "CallReport",
     "ErrorReport",
     "ServiceCall",
     "ServiceReply",
     "Status",
     "Verb",
+    "VotedEvents",
     "checked_rows",
     "decode_error_report",
     "decode_service_call",
@@ -59,6 +63,11 @@ __all__ = [
 FORMAT: Final = 1
 EXECUTION_MIN: Final = 1 << 8
 """The lowest value of a random `ServiceCall.branch_number`. Such a number is also called an *execution*."""
+
+TAKES_EVENTS: Final = b"events"
+"""The payload of PREPARE and COMMIT_1P, which shows that the caller accepts `ServiceReply.events`. 0.7.0 sends none."""
+
+_HAS_EVENTS: Final = "\0"  # in a `CallReport`; shorter than any fingerprint
 
 _TEXT_MAX: Final = 255  # characters in the name of a service or an operation
 _INT_MAX: Final = 1 << 62  # the numbers in a call must be below this
@@ -136,6 +145,13 @@ class ServiceCall(NamedTuple):
         return encode((FORMAT, *fields))
 
 
+class VotedEvents(NamedTuple):
+    """The events that a service and its own callees have appended. See `callee_events`."""
+
+    batches: Sequence[Sequence[Part]]  # the writes to streams, with one list for each call that the service has served
+    conditions: Sequence[Part]  # those that must hold for the streams that they have read
+
+
 class ServiceReply(NamedTuple):
     """A service's reply to a `ServiceCall`."""
 
@@ -144,9 +160,12 @@ class ServiceReply(NamedTuple):
     # With VOTED and READ_ONLY: the resources that the service and its own callees have used without writing to them.
     # With RETURNED: a `CallReport`.
     databases_read: Sequence[str] = ()
+    events: VotedEvents | None = None  # with VOTED
 
     def encode(self) -> bytes:
         items = (FORMAT, self.status, self.payload)
+        if self.events is not None:
+            return encode((*items, self.databases_read, tuple(self.events)))
         if self.databases_read:
             return encode((*items, self.databases_read))
         return encode(items)
@@ -157,15 +176,17 @@ class CallReport(NamedTuple):
 
     failure: str = ""  # describes a call of the operation's own that did not do its work; see `undone_calls`
     reads: Sequence[str] = ()  # see `stale_reads`
+    has_events: bool = False  # the service's vote may bring events
 
     @classmethod
     def of(cls, reply: ServiceReply) -> CallReport:
         """Extract the report from a RETURNED reply."""
         failure, *reads = reply.databases_read or [""]
-        return cls(failure, reads)
+        return cls(failure, [read for read in reads if read != _HAS_EVENTS], _HAS_EVENTS in reads)
 
     def with_result(self, result: bytes) -> ServiceReply:
-        fields = (self.failure, *self.reads) if self.failure or self.reads else ()
+        reads = [*self.reads, _HAS_EVENTS] if self.has_events else self.reads
+        fields = (self.failure, *reads) if self.failure or reads else ()
         return ServiceReply(Status.RETURNED, result, fields)
 
 
@@ -221,12 +242,41 @@ def decode_service_reply(body: bytes) -> ServiceReply:
     Raises:
         RemoteProtocolError: The body is malformed or uses a different format version.
     """
-    status, payload, *optional = _decode(body, field_counts=(2, 3), kind="reply of a service")
+    status, payload, *optional = _decode(body, field_counts=(2, 3, 4), kind="reply of a service")
     databases_read = optional[0] if optional else []
     is_list_of_names = type(databases_read) is list and all(type(name) is str for name in databases_read)
     if status not in _STATUSES or not is_list_of_names:
         raise RemoteProtocolError("malformed reply of a service")
-    return ServiceReply(status, payload, tuple(databases_read))
+    events = _decode_events(optional[1]) if len(optional) > 1 else None
+    return ServiceReply(status, payload, tuple(databases_read), events)
+
+
+def _decode_events(fields: Any) -> VotedEvents:
+    """Validate the events of a vote, which must not make the decision change anything but streams."""
+    ((batches, conditions),) = checked_rows([fields], list, list)
+    if not all(type(batch) is list for batch in batches):
+        raise RemoteProtocolError("malformed reply of a service")
+    return VotedEvents(
+        [[_decode_stream_write(write) for write in batch] for batch in batches],
+        [_decode_stream_condition(condition) for condition in conditions],
+    )
+
+
+def _decode_stream_write(write: Any) -> Part:
+    match write:
+        case [Streams.append_events.number, bytes(stream), events]:
+            rows = checked_rows(events, bytes, str, bytes, bytes)
+            return Streams.append_events.part(stream, [tuple(row) for row in rows])
+        case [Streams.remember.number, bytes(), bytes(), int(), bytes()]:
+            return tuple(write)
+    raise RemoteProtocolError("malformed reply of a service")
+
+
+def _decode_stream_condition(condition: Any) -> Part:
+    match condition:
+        case [Streams.is_at.number, bytes(), int(), int()] | [Streams.has_receipt.number, bytes(), bytes(), int()]:
+            return tuple(condition)
+    raise RemoteProtocolError("malformed reply of a service")
 
 
 def decode_error_report(reply: ServiceReply) -> ErrorReport:

@@ -14,8 +14,8 @@ called a *database branch*. A branch goes through these states::
        │        ├─ NO, READ_ONLY ─────────────────────▶ │   a repeated one gets the same reply
        ├─COMMIT_1P, ABORT, timeout ───────────────────▶ ┘
 
-A callee that joins a transaction for a single request, for example over HTTP, has a branch too. It receives no CALL
-or PREPARE, but votes at the end of the request.
+A callee that joins a transaction for a single request, for example over HTTP, has a branch too. It receives no CALL,
+and votes at the end of the request. It only receives PREPARE if its caller has to fetch events.
 
 These terms are used below:
 
@@ -41,7 +41,8 @@ from coordlib.operations.request import Do, OpGen, Request, Together
 from coordlib.txn.aborts import quote_error, text_of_error
 from coordlib.txn.advisory import HELD_OUTSIDE
 from coordlib.txn.branches import Branch, BranchFailed, Finish
-from coordlib.txn.exports import LISTENERS
+from coordlib.txn.callee_events import EventsClash
+from coordlib.txn.exports import FETCH_SEQ, LISTENERS
 from coordlib.txn.gtid import session_of
 from coordlib.txn.locks import loss_of, pin_gen, unpin_request, wait_for_earlier_holders_gen
 from coordlib.txn.outcomes import ALL_OUTCOMES
@@ -64,6 +65,7 @@ from coordlib.txn.recovery_requests import (
     remove_note_gen,
 )
 from coordlib.txn.service import (
+    TAKES_EVENTS,
     CallReport,
     ErrorReport,
     ServiceCall,
@@ -74,7 +76,7 @@ from coordlib.txn.service import (
 from coordlib.txn.service_endings import ENDED_MAX, ENDED_REPLY, KEEP_MS, EndedBranch, EndedBranches, finish_reply
 from coordlib.txn.service_record import ASK_AFTER_MS, ASK_EVERY_MS_MAX, BranchState, Key, ServiceBranch
 from coordlib.txn.stale_reads import shorten
-from coordlib.wire.messages import RequestKind
+from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, RequestKind
 
 __all__ = ["LIVE_MAX", "ServiceBranches"]
 
@@ -187,6 +189,8 @@ class ServiceBranches:
         if isinstance(claimed, ServiceReply):
             return claimed
         branch = claimed
+        if call.verb in (Verb.PREPARE, Verb.COMMIT_1P):
+            branch.caller_takes_events = call.payload == TAKES_EVENTS
         try:
             if call.verb == Verb.CALL:
                 reply = yield from self._call_gen(branch, call, execute)
@@ -319,7 +323,7 @@ class ServiceBranches:
         if branch.missing_vote_reason:
             return ServiceReply(Status.UNSURE, branch.missing_vote_reason)
         failure = branch.undone_calls.explain(since=earlier_calls)
-        return CallReport(failure, shorten(reads, READS_MAX)).with_result(result)
+        return CallReport(failure, shorten(reads, READS_MAX), branch.events.has_events).with_result(result)
 
     # -- requests to a callee
 
@@ -369,6 +373,8 @@ class ServiceBranches:
             if vote.status == Status.VOTED:
                 objection = failure or explain_oversize(vote)
                 if not objection:
+                    if vote.events is not None:
+                        self._store_reply(branch, FETCH_SEQ, vote)  # the fetch then counts as a repeated PREPARE
                     return vote
                 # A failed request is rolled back only now, because preparing is the only reliable way to find out
                 # whether a database has written anything.
@@ -412,9 +418,12 @@ class ServiceBranches:
         prepared = [key for participant in branch.participants for key in participant.prepared]
         local = [voter for voter, _ in votes if isinstance(voter, LocalParticipant)]
         databases_read = branch.calls.databases_read(local)
+        yes = ServiceReply(Status.VOTED, [list(key) for key in prepared], databases_read)
         if error is None:
             # Each call has its own database transaction, so it may have read stale rows that another has changed.
             problem = branch.calls.explain_missed_write(local) or branch.calls.explain_forbidden_write()
+            if not problem:
+                yes, problem = _with_events(branch, yes)
             if problem:
                 branch.refuse(problem)
                 error = BranchFailed(problem)
@@ -436,7 +445,7 @@ class ServiceBranches:
             branch.state = BranchState.PREPARED
             branch.is_abort_requested = False  # from now on, a caller's death is not a reason to roll back
             branch.next_question_ms = self._recovery.clock() + ASK_AFTER_MS
-        return ServiceReply(Status.VOTED, [list(key) for key in prepared], databases_read)
+        return yes
 
     def _vote_against_gen(self, branch: ServiceBranch, vote: ServiceReply) -> OpGen[ServiceReply]:
         """Roll back and end a branch that has not sent a YES vote, and return the negative `vote` to send."""
@@ -447,8 +456,8 @@ class ServiceBranches:
 
     def _secure_gen(self, branch: ServiceBranch) -> OpGen[bool]:
         """Return True if the branch may commit in one phase, for which later holders of its locks will then wait."""
-        # Callees and services that this branch has called, and its own hooks, all wait for an outcome from the log.
-        has_dependants = branch.is_exported or branch.services or branch.on_outcome
+        # Callees and services that this branch has called, and its own hooks and events, all need the log's decision.
+        has_dependants = branch.is_exported or branch.services or branch.on_outcome or branch.events.has_events
         needs_two_phases = len(branch.participants) != 1 or has_dependants or branch.state is not BranchState.ACTIVE
         if needs_two_phases or branch.doomed or branch.is_abort_requested or branch.undone_calls:
             return False
@@ -768,6 +777,23 @@ def _vote_if_doomed(branch: ServiceBranch) -> ServiceReply | None:
         status = Status.CONFLICT if branch.has_conflict else Status.NO
         return ServiceReply(status, branch.doomed or "it was told to abort")
     return None
+
+
+def _with_events(branch: ServiceBranch, vote: ServiceReply) -> tuple[ServiceReply, str]:
+    """Return a YES `vote` with the branch's events, and the reason why they cannot commit, which is normally ""."""
+    try:
+        events = branch.events.merge_for_vote()
+    except EventsClash as clash:
+        return vote, str(clash)
+    if events is None:
+        return vote, ""
+    if not branch.caller_takes_events:
+        return vote, "it has appended events, which its caller's version of coordlib cannot commit: upgrade the caller"
+    vote = vote._replace(events=events)
+    size = len(vote.encode())
+    if size > BODY_SIZE_BYTES_MAX:
+        return vote, f"its events have {size} bytes, which is more than one transaction can store"
+    return vote, ""
 
 
 def _release_before_hooks_gen(branch: ServiceBranch) -> OpGen[None]:

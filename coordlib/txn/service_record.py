@@ -83,6 +83,7 @@ class ServiceBranch(Work):
         # -- while it is ACTIVE
         self.locks: ServiceLocks | None = None  # those that the handlers have acquired; held until the branch ends
         self.is_secure: bool | None = None  # the result of `Participant.secure_gen`, once that has been asked
+        self.caller_takes_events = False  # known from an HTTP request's header, or from the request for the vote
         self.has_conflict = False  # it must abort because of a conflict with another transaction
         # These are the sessions of the initiator, of the process that called the service, and of this process. If one
         # ends, the branch can no longer be asked to vote.

@@ -1,9 +1,9 @@
 """
 Detecting that a callee has read a key, counter or stream that the transaction had already changed.
 
-The initiator's changes to the replicated state stay in its buffer until the commit, so a callee reads the old values.
-Each callee therefore reports what it and its own callees have read, and the initiator compares that with the changes
-that it had made before the call.
+A caller's changes to the replicated state stay in its buffer until the commit, so a callee reads the old values. Each
+callee therefore reports what it and its own callees have read, and the caller compares that with the changes that it
+had made before the call. `callee_events` compares the same reports with the events of earlier calls.
 
 A report consists of *fingerprints*, because an HTTP vote is not encrypted. Each is text with up to four parts::
 
@@ -28,6 +28,7 @@ from coordlib.cbor import encode
 from coordlib.machine.commands import Part
 from coordlib.machine.counters import Counters
 from coordlib.machine.maps import Maps
+from coordlib.machine.streams import Streams
 from coordlib.wire.cose import MACKey
 
 __all__ = ["FINGERPRINT_LENGTH", "Fingerprints", "is_fingerprint", "shorten"]
@@ -79,7 +80,8 @@ class Fingerprints:
 
     def of_reads(self, conditions: Iterable[Part]) -> set[str]:
         """Return the fingerprints of the reads that have these `conditions` (see `StateChange`)."""
-        subjects = map(_Subject.of_condition, conditions)
+        # Looking up the receipt of an append reveals nothing about the rest of its stream.
+        subjects = [_Subject.of_condition(each) for each in conditions if each[0] != Streams.has_receipt.number]
         return {self._fingerprint(mac_key, subject) for subject in subjects for mac_key in self._keys}
 
     def describe_overlap(self, writes: Iterable[Part], reads: Collection[str]) -> str:

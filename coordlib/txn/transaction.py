@@ -118,6 +118,14 @@ class StateChange(NamedTuple):
         """True if any of the writes appends events to a stream. A write is (method number, *arguments)."""
         return any(write[0] == Streams.append_events.number for write in self.writes)
 
+    @property
+    def streams(self) -> list[bytes]:
+        """The names of the streams that it appends to or checks."""
+        checks = (Streams.is_at.number, Streams.has_receipt.number)
+        written = [write[1] for write in self.writes if write[0] == Streams.append_events.number]
+        checked = [condition[1] for condition in self.conditions if condition[0] in checks]
+        return list(dict.fromkeys([*written, *checked]))
+
 
 class TransactionRecord(Work):
     """
@@ -136,6 +144,8 @@ class TransactionRecord(Work):
         request_error: An exception that a web view raised inside the transaction. If there is one, the transaction
             aborts unless it has written nothing.
         is_read_only: Whether a write by any participant makes the transaction roll back.
+        adopt_events: Called once the events of callees have been added to `change`, to treat them like the initiator's
+            own. It raises `UsageError` if they cannot be part of the decision.
     """
 
     def __init__(
@@ -158,6 +168,7 @@ class TransactionRecord(Work):
         self.failed_condition = -1
         self.request_error: Exception | None = None
         self.is_read_only = False
+        self.adopt_events: Callable[[], None] | None = None
         self._service_numbers: dict[str, int] = {}
         self._next_service_number = itertools.count()
 

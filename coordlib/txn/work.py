@@ -18,6 +18,7 @@ from coordlib.timeouts import describe_times
 from coordlib.txn.aborts import TransactionFault, abort_error, describe_abort
 from coordlib.txn.advisory import AdvisoryLocks
 from coordlib.txn.branches import Branch, Recoverable, RowLock
+from coordlib.txn.callee_events import EventHistory
 from coordlib.txn.calls import CallHistory
 from coordlib.txn.gtid import text_of
 from coordlib.txn.participants import Participant
@@ -89,6 +90,7 @@ class Work(ABC):
         self.participants: list[Participant] = []
         self.services: dict[str, RemoteParticipant] = {}  # the participants that are services, by name
         self.calls = CallHistory()  # detects a call that cannot see the uncommitted writes of another
+        self.events = EventHistory()  # merges the events that callees append with those of this process
         self.undone_calls = UndoneCalls()  # the calls that did not do their work, and so rule out any writes
         # In a callee, the fingerprints of what it and its own callees have read, or None if its caller does not need
         # them. See `stale_reads`.

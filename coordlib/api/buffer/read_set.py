@@ -25,8 +25,9 @@ from coordlib.api.encoding.codec import EVERYTHING, Span, decode_key
 from coordlib.machine.commands import Part
 from coordlib.machine.counters import Counters
 from coordlib.machine.maps import Maps
+from coordlib.machine.streams import Streams, version_query
 
-__all__ = ["ReadSet", "Scan", "describe_read"]
+__all__ = ["ReadSet", "Scan", "describe_read", "is_about_stream", "subject_of_stream_condition"]
 
 Scan = tuple[bytes, Span, int | None]  # the name of a map, a range of keys, and a limit
 
@@ -57,6 +58,16 @@ def describe_read(subject: Part) -> tuple[str, str]:
         kind = "stream"
     source = f"{kind} {_text(name)!r}"
     return source, source
+
+
+def is_about_stream(question: Part) -> bool:
+    return question[0] in (Streams.read.number, Streams.receipt.number)
+
+
+def subject_of_stream_condition(condition: Part) -> Part:
+    """Return the read of a stream's version, or of an append's receipt, that `condition` checks."""
+    number, stream, *arguments = condition
+    return version_query(stream) if number == Streams.is_at.number else Streams.receipt.part(stream, arguments[0])
 
 
 def _text(name: bytes) -> str:
@@ -116,6 +127,9 @@ class ReadSet:
             return subject in self._questions
         _number, name, key = subject
         return (name, key) in self._keys or key in self._spans.get(name, ())
+
+    def stream_conditions(self) -> list[Part]:
+        return [condition for question, condition in self._questions.items() if is_about_stream(question)]
 
     def conditions(self) -> dict[Part, Part]:
         """Map each read to the check that confirms that its result has not changed."""

@@ -35,7 +35,7 @@ from typing import Any, Final
 
 from coordlib.api.base import Node, ask_gen
 from coordlib.api.buffer import paging
-from coordlib.api.buffer.read_set import ReadSet, Scan, describe_read
+from coordlib.api.buffer.read_set import ReadSet, Scan, describe_read, is_about_stream, subject_of_stream_condition
 from coordlib.api.buffer.retry_queue import RetryTicket
 from coordlib.api.buffer.write_set import Place, Write, WriteSet
 from coordlib.api.encoding.codec import EVERYTHING, Span
@@ -50,6 +50,7 @@ from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import FOREVER_MS, Do, OpGen
 from coordlib.system import fork
 from coordlib.txn.aborts import TransactionFault
+from coordlib.txn.callee_events import BufferedStreams, EventHistory
 from coordlib.txn.savepoints import Savepoints, StoreChange, Undo
 from coordlib.txn.transaction import StateChange, TransactionRecord
 from coordlib.txn.work import Work
@@ -76,10 +77,6 @@ def _values_and_revisions(question: Part, results: list[Any]) -> list[tuple[byte
     return [(report.value, report.mod_revision)]
 
 
-def _read_only_error() -> UsageError:
-    return UsageError("this transaction was begun with read_only=True, and cannot write")
-
-
 class WriteBuffer:
     """
     One transaction's view of the replicated state.
@@ -92,7 +89,8 @@ class WriteBuffer:
         work: The transaction. By default, the buffer belongs to none, and never times out.
         ticket: The call's place in the queues of conflicting transactions (see `retry_queue`), if the transaction is
             an attempt to run a `@transactional` function.
-        refuse_write: Returns the error for a write to a read-only transaction.
+        refuse_change: Marks the buffer as a callee's, which may only append events, and continues from the streams of
+            the callee's earlier calls. It takes a description of any other write, and returns the error to raise.
 
     Attributes:
         shard: The node of the shard that the transaction is bound to by its first read or write.
@@ -108,7 +106,7 @@ class WriteBuffer:
         is_read_only: bool,
         work: Work | None = None,
         ticket: RetryTicket | None = None,
-        refuse_write: Callable[[], Exception] = _read_only_error,
+        refuse_change: Callable[[str], Exception] | None = None,
     ) -> None:
         self.is_read_only = is_read_only
         self.is_closed = False
@@ -124,7 +122,7 @@ class WriteBuffer:
             self._ticket.may_wait = True  # the previous attempt may have called `forbid_queueing`
         self._subject_of_conflict: Part | None = None
         self._node = node
-        self._refuse_write = refuse_write
+        self._refuse_change = refuse_change
         self._process = fork.process()
         self._mutex = threading.RLock()
 
@@ -151,6 +149,16 @@ class WriteBuffer:
         self._non_map_writes: dict[Part, Part] = {}  # see `write`
         # An ordered set of (lock, fencing token). The commit fails unless each lock is still held with that token.
         self._guards: dict[tuple[bytes, int], None] = {}
+
+        if refuse_change is not None:
+            earlier = self.event_history.own
+            self._non_map_writes.update(earlier.writes)
+            self._answers.update(earlier.answers)  # so that the earlier events keep their versions
+
+    @property
+    def event_history(self) -> EventHistory:
+        """The record in which streams note their appends and reads."""
+        return self._work.events
 
     @property
     def mutex(self) -> threading.RLock:
@@ -595,7 +603,7 @@ class WriteBuffer:
             ttl_ms: The time after the commit at which the key expires, or None for no expiry.
             keeps_expiry: If True and the key already has an expiry, keep that one.
         """
-        self._prepare_write(guard)
+        self._prepare_write(Maps.get_versioned.part(name, key), guard)
         if keeps_expiry and (name, key) in self._writes:
             # This write replaces an earlier one in the buffer, so it has to take over that write's expiry.
             earlier = self._writes[name, key]
@@ -611,18 +619,24 @@ class WriteBuffer:
 
         `question` is the query that reads the same state. A later write with the same `question` replaces this one.
         """
-        self._prepare_write(guard)
+        self._prepare_write(question, guard)
         self._non_map_writes[question] = part
 
     def written(self, question: Part) -> Part | None:
         """Return the buffered write to the state that the query `question` reads, or None if there is none."""
         return self._non_map_writes.get(question)
 
-    def _prepare_write(self, guard: tuple[bytes, int] | None) -> None:
+    def _prepare_write(self, subject: Part, guard: tuple[bytes, int] | None) -> None:
         """Check that the transaction may write, report the change to its savepoints, and record the write's guard."""
         self._check_usable()
         if self.is_read_only:
-            raise self._refuse_write()
+            raise UsageError("this transaction was begun with read_only=True, and cannot write")
+        if self._refuse_change is not None:
+            source, _ = describe_read(subject)
+            if not is_about_stream(subject):
+                raise self._refuse_change(f"cannot change maps or counters, but has tried to change {source}")
+            if guard is not None:
+                raise self._refuse_change(f"cannot pass guard=, but has done so in an append to {source}")
         if self.savepoints is not None:
             self.savepoints.before_change(self, StoreChange.WRITE)
         if guard is not None:
@@ -701,9 +715,17 @@ class WriteBuffer:
         arguments = subject[1:]  # for a query of one key, these are the map's name and the key
         return subject in self._non_map_writes or arguments in self._writes
 
-    def subject_of_condition(self, index: int) -> Part:
-        """Return the read that is checked by the condition at `index` in the result of `change`."""
-        return list(self._reads.conditions())[index]
+    def subject_of_condition(self, condition: Part) -> Part:
+        """Return the read that `condition` checks. It is from the result of `change`, or else from a callee."""
+        subjects = {own: subject for subject, own in self._reads.conditions().items()}
+        return subjects[condition] if condition in subjects else subject_of_stream_condition(condition)
+
+    def buffered_streams(self) -> BufferedStreams:
+        """Return what a callee has done with streams. The buffer must be closed."""
+        with self.mutex:  # another thread may still be receiving the reply to a read
+            writes = self._non_map_writes.copy()
+            answers = {subject: self._answers[subject] for subject in writes if subject in self._answers}
+            return BufferedStreams(writes, answers, self._reads.stream_conditions())
 
     def change(self, *, has_branches: bool) -> StateChange:
         """

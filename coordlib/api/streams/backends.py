@@ -278,6 +278,7 @@ class TransactionStreams(ReplicatedStreams):
             seen = StreamPage.from_fields(fields)
             return Streams.is_at.part(name, seen.version, seen.deleted)
 
+        self.buffer.event_history.note_read(name)
         fields = yield from self.buffer.ask_gen(version_query(name), commit_condition)
         page = StreamPage.from_fields(fields)
         return page.version, page.deleted
@@ -350,6 +351,7 @@ class TransactionStreams(ReplicatedStreams):
             last_version = base_version + len(buffered) + len(events)
             # The buffer keeps one write per stream, under the query that reads the stream, so extend that write.
             self.buffer.write(version_query(name), Streams.append_events.part(name, [*buffered, *events]), guard)
+            self.buffer.event_history.note_append(name, append_id)
             if has_id:
                 store_receipt = Streams.remember.part(name, append_id, digest, last_id)
                 self.buffer.write(Streams.receipt.part(name, append_id), store_receipt)

@@ -16,6 +16,8 @@ block or either of those raises, it gets `fail_gen`. `abandon` leaves any remain
 The initiator only sends the outcome to branches that have voted yes. A callee that has written nothing may still need
 the outcome: for its hooks, for its locks, or for *jobs* that it has submitted to a thread pool and that may wait for
 the commit. It then adds a `Listener` to its branch, which is a participant without data that always votes yes.
+
+A callee's events stay in its branch until its caller asks for them (see `coordlib.txn.callee_events`).
 """
 
 from __future__ import annotations
@@ -65,11 +67,6 @@ not be sent, and the rows would stay locked. Without coordlib, the handler's com
 HOOKS_SECONDS: Final = 1.0
 """How long a callee waits for its hooks before it confirms the outcome. Slower ones continue after that."""
 
-_NO_CHANGES: Final = (
-    "a service cannot change maps in its caller's transaction: let the caller do it, or keep the state in a database "
-    "or in the journal"
-)
-
 
 def log_late_call(branch: ServiceBranch, name: str, now_ms: int) -> None:
     """Log that the call `name` has finished after its caller's deadline."""
@@ -78,17 +75,21 @@ def log_late_call(branch: ServiceBranch, name: str, now_ms: int) -> None:
     log.warning("%s finished too late%s. %s", name, cause, branch.describe_abort("deadline", now_ms), extra=extra)
 
 
-def _refuse_write(branch: ServiceBranch) -> UsageError:
-    """Prevent the commit because the callee has tried to write to a map, and return the error to raise."""
-    branch.refuse(_NO_CHANGES)
-    return TransactionRefused(_NO_CHANGES, reason="initiator-only")
+def _refuse_change(branch: ServiceBranch, problem: str) -> UsageError:
+    """Prevent the commit because of a write that only the initiator may make, and return the error to raise."""
+    why = (
+        f"a callee {problem}. Leave that to the application that began the transaction. A callee can write to its "
+        "databases, append events, and take locks"
+    )
+    branch.refuse(why)
+    return TransactionRefused(why, reason="initiator-only")
 
 
 class _Callee:
     """
     The transaction scope and locks of one incoming call.
 
-    Maps are read-only in a callee, because changes would have to be sent back to the initiator.
+    Maps and counters are read-only in a callee.
 
     Args:
         hook_loop: The event loop in which the hooks of an `AsyncCluster` run, or None for a `Cluster`.
@@ -104,7 +105,7 @@ class _Callee:
         failures: FailureRecorder,
         hook_loop: asyncio.AbstractEventLoop | None,
     ) -> None:
-        buffer = WriteBuffer(node, is_read_only=True, work=branch, refuse_write=partial(_refuse_write, branch))
+        buffer = WriteBuffer(node, is_read_only=False, work=branch, refuse_change=partial(_refuse_change, branch))
         self.scope = Scope(node, branch, buffer, role, failures, is_async=hook_loop is not None)
         self._hook_loop = hook_loop
         self._node = node
@@ -130,6 +131,17 @@ class _Callee:
         """Record that the block runs in `loop`, and have that loop watched in case it gets blocked."""
         self.scope.loop = loop
         self._node.component(Coordinator).stalls.watch(loop, self._branch, self._locks)
+
+    def _keep_events(self, session: int) -> None:
+        """Move what the closed buffer has done with streams to the branch, whose vote then announces any events."""
+        branch = self._branch
+        had_events = bool(branch.events.own.writes)
+        branch.events.note_served(self.scope.buffer.buffered_streams())
+        if branch.events.own.writes and not had_events:
+            try:
+                branch.enlist(Listener(branch.name_branch(LISTENERS.tag), session, has_events=True))
+            except UsageError as error:
+                branch.refuse(f"{error}, and its events count as one")
 
     def _run_hooks_at_outcome(self) -> None:
         """Arrange for the hooks to be called when the outcome arrives."""
@@ -172,9 +184,13 @@ class ServiceCallee(_Callee):
 
     def finish_gen(self) -> OpGen[None]:
         report_reads(self.scope)
+        session = 0
+        if self.scope.buffer.has_writes:
+            session = yield from self._node.component(Coordinator).gtids.session_gen()
+        self._keep_events(session)
         # This thread may serve another transaction next, and SQLAlchemy's `scoped_session` would then reuse the same
         # ORM session. So make the sessions forget this call's objects.
-        return self.scope.reset_sessions_gen(is_aborted=False)
+        yield from self.scope.reset_sessions_gen(is_aborted=False)
 
     def fail_gen(self, error: BaseException) -> OpGen[None]:
         # The error propagates to `ServiceBranches`, which prevents the branch from committing. The on-abort hooks run
@@ -304,6 +320,7 @@ class HttpCallee(_Callee):
         """Prepare the branch and cast its vote. Any vote but yes (`VOTED`) ends the branch, and runs on-abort hooks."""
         self._has_begun_voting = True
         report_reads(self.scope)
+        self._keep_events(self._session)
         triggers.SERVING_CALL.fire()  # again, because the handler may have imported a task queue in the meantime
         # The request may continue after the vote, and a task queue's message that it sends then adds another hook.
         self.scope.hooks.on_added = self._run_hooks_at_outcome

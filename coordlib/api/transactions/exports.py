@@ -142,6 +142,7 @@ class ExportedCall:
 
         # From here on, the transaction cannot commit without the callee's vote.
         scope.work.is_exported = True
+        scope.work.events.note_sent(self._callee)
         scope.work.participants.append(self._callee)
 
     def __enter__(self) -> Self:
@@ -224,6 +225,7 @@ class ExportedCall:
         # Record the vote before raising any error below, because a rollback needs the callee's address from the vote.
         work.calls.note_answered(callee, work.participants)
         result = callee.take(callee_vote)
+        work.events.note_answered(callee, has_events=callee.has_events)
 
         # A timeout or a conflict is raised at once, whereas an ordinary "no" is left for the commit to raise.
         if callee_vote.status == Status.LATE or self._is_past_deadline:
@@ -247,7 +249,7 @@ class ExportedCall:
         if why := work.calls.explain_missed_write():
             work.refuse(why)
             raise work.abort_later("doomed", why, self._scope.node.clock())
-        self._read_check.receive(self._description, callee_vote.databases_read)
+        self._read_check.receive(callee, self._description, callee_vote.databases_read)
 
         has_failed = callee_vote.status == Status.READ_ONLY and callee_vote.payload is not None
         return (callee_vote.payload or "it failed") if has_failed else ""  # the vote may have had no room for a reason

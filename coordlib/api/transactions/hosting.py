@@ -284,9 +284,9 @@ class Host:
             return ServiceReply(Status.REFUSED, "too late").encode()
         hosted = self._hosted.get(call.service)
         if hosted is None:
-            # The branch of an HTTP request has no service name, and only receives its outcome here.
-            is_outcome_for_http_request = not call.service and call.verb in (Verb.COMMIT, Verb.ABORT)
-            if is_outcome_for_http_request:
+            # The branch of an HTTP request has no service name, and is only asked for its events or sent its outcome.
+            is_for_http_request = not call.service and call.verb in (Verb.PREPARE, Verb.COMMIT, Verb.ABORT)
+            if is_for_http_request:
                 return self._execute_in_branch(inbound, call, remaining_ms)
             return ServiceReply(Status.REFUSED, f"service {call.service!r} is not hosted here").encode()
         if call.gtid:  # the id of the caller's transaction

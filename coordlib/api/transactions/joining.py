@@ -162,6 +162,7 @@ class _JoinAttempt:
         process = self._coordinator.agent.process_name
         branch = ServiceBranch(call, process, node_tag(process), expires_ms, timeout_ms=expires_ms - self._arrived_ms)
         rank_callee(branch, header.rank)
+        branch.caller_takes_events = header.takes_events
         if header.wants_reads:
             branch.reads_to_report = set()
         return branch
@@ -254,8 +255,9 @@ class CalleeTransaction(_CalleeBase, Transaction):
 
     When the block ends, its databases are prepared and `vote` is set. The vote is "read-only" if nothing was written,
     "no" after an exception or a call to `fail`, and "yes" otherwise. A read-only vote also tells the caller whether the
-    block has failed. The block can read maps and take locks, but cannot write to maps. Its `on_commit` and `on_abort`
-    hooks run in this process when the outcome arrives, and are lost if the process dies first.
+    block has failed. The block can append events, read maps and take locks, but cannot change maps or counters. Its
+    `on_commit` and `on_abort` hooks run in this process when the outcome arrives, and are lost if the process dies
+    first.
     """
 
 

@@ -185,7 +185,7 @@ class ServiceCaller:
             scope.effects.note_call(scope.work.services[self._name].label)
             scope.work.note_wait(label, self._node.clock() - began_ms)
             report = CallReport.of(answer)
-            read_check.receive(label, report.reads)
+            read_check.receive(scope.work.services[self._name], label, report.reads)
             if report.failure:
                 setback = Setback(ServiceError, f"{label} has failed ({report.failure})")
                 scope.work.undone_calls.note_setback(setback, current_context.get().expected, identify)
@@ -247,6 +247,7 @@ class ServiceCaller:
         request = participant.call(operation, payload, work.expires_ms, list(work.row_locks))
         # `work.calls` detects calls that may have missed each other's uncommitted writes.
         work.calls.note_sent(participant, current_context.get().independent_calls_id)
+        work.events.note_sent(participant)
         may_have_arrived = False  # whether the host may have received an earlier attempt
         while True:
             try:
@@ -279,6 +280,7 @@ class ServiceCaller:
                 raise
             request = participant.call_again(operation, payload, work.expires_ms)
         work.calls.note_answered(participant, work.participants)
+        work.events.note_answered(participant, has_events=CallReport.of(answer).has_events)
         self._check_answer(work, participant, operation, answer, began_ms)
         return answer
 
