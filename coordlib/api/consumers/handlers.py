@@ -4,6 +4,9 @@ Validating and calling *handlers*, the functions that an application gives to a 
 There is one handler for each event type. The worker retries an event whose handler raises an `Exception`. Anything else
 that is raised, such as SystemExit, would stop the worker. This module therefore converts those exceptions to
 RuntimeError, unless they may be a real request to stop.
+
+Invariant: a call for an event succeeds only once the messages that the handler's transactions have deferred are
+published (see `owed_messages`). A view's handlers are exempt, because they commit together with its checkpoint.
 """
 
 from __future__ import annotations
@@ -12,9 +15,10 @@ import inspect
 import threading
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from coordlib.api.base import Node
+from coordlib.api.context.owed_messages import OwedMessages
 from coordlib.api.streams.events import Event
 from coordlib.api.streams.selection import Selection
 from coordlib.errors import FlavourError, UsageError
@@ -24,6 +28,9 @@ from coordlib.operations.request import Do, OpGen
 __all__ = ["Handler", "Handlers", "call", "check_handler"]
 
 Handler: TypeAlias = Callable[..., object]
+
+OWING_EVENTS_MAX: Final = 10_000
+"""The maximum number of events whose unpublished messages are kept. The oldest one's handler is then called again."""
 
 
 def _not_awaited(handler: Handler) -> FlavourError:
@@ -78,6 +85,9 @@ class Handlers:
         for handler in handlers.values():
             check_handler(handler, awaits=awaits)
         self.types = list(handlers)
+        self._node = node
+        self._owed: dict[tuple[int, object], OwedMessages] = {}  # by the event's position and id, oldest first
+        self._owed_lock = threading.Lock()
         self._selection: Selection[Handler] = Selection(node.stored_names, is_confined=category is not None)
         # Two keys can mean the same stored type, as a class and its name do. `add` returns the handlers it replaces.
         for kind, handler in handlers.items():
@@ -97,11 +107,41 @@ class Handlers:
 
     def call(self, event: Event, *view: Any) -> None:
         """Call the event's handler on this thread. `view` is the map or cursor that a projection updates, if any."""
-        call(self._handler_of(event), event, *view)
+        if view:
+            call(self._handler_of(event), event, *view)
+        else:
+            self._node.run(self.call_gen(event))
 
     def call_gen(self, event: Event) -> OpGen[None]:
-        """Call the event's handler as a step of an operation. In a task, an async handler is awaited."""
-        yield Do(partial(self.call, event), partial(self._call_async, event))
+        """
+        Call the event's handler as a step of an operation. In a task, an async handler is awaited.
+
+        Raise `CoordError` if a message that the handler has deferred is not published. The next call for the event
+        first tries that message again, and does not call a handler that has already returned.
+        """
+        key = event.position, event.id
+        with self._owed_lock:
+            owed = self._owed.pop(key, None) or OwedMessages()
+        try:
+            yield from owed.attempt_gen(Do(partial(self._call, event), partial(self._call_async, event)))
+        except Exception:
+            self._keep(key, owed)
+            raise
+        owed.is_open = False
+
+    def _keep(self, key: tuple[int, object], owed: OwedMessages) -> None:
+        """Keep what a failed attempt has left for the next one."""
+        if owed.is_blank:
+            owed.is_open = False
+            return
+        with self._owed_lock:
+            self._owed[key] = owed
+            if len(self._owed) > OWING_EVENTS_MAX:
+                oldest = self._owed.pop(next(iter(self._owed)))
+                oldest.is_open = False
+
+    def _call(self, event: Event) -> None:
+        call(self._handler_of(event), event)
 
     async def _call_async(self, event: Event) -> None:
         """Call the event's handler in the worker's task, and await its result if that is awaitable."""

@@ -10,6 +10,7 @@ ends transactions is in `api.transactions`, and their reads and writes are in `a
   the context variables that `variables` captures, and `hook_runner` calls them. `deferral` uses hooks to hold messages
   back until the commit.
 * `background_hooks` runs hooks whose outcome arrives later. `republishing` retries messages during `outages`.
+* `owed_messages` keeps an event from counting as handled while a message of its handler is unpublished.
 * `jobs` tracks the functions that a transaction has submitted to thread pools.
 * `independence` and `declarations` let the application exempt some work from a transaction, or from one of its checks.
 * `ranks` decides which transaction goes first when database connections are short.

@@ -74,7 +74,7 @@ class LateHooks:
         elif len(self._waiting) > TRANSACTIONS_MAX:
             self._give_up(scope, f"the hooks of {TRANSACTIONS_MAX} transactions are already waiting for an outcome")
         else:
-            HookRunner(scope).drop_thread_bound()
+            HookRunner(scope).prepare_for_background()
             try:
                 self._pool.submit(partial(self._wait_and_run, scope, record.gtid, is_committed, now_ms))
             except RuntimeError as error:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from contextlib import suppress
 from functools import partial
 from unittest.mock import Mock
 
@@ -174,6 +175,35 @@ def test_a_background_task_waits_for_an_unknown_outcome(monkeypatch) -> None:
         assert not waiter.done()
         outage.end.set()
         assert waiter.result(30)
+
+
+@pytest.mark.parametrize("is_given_up", [False, True])
+def test_an_event_waits_for_the_outcome_that_its_handler_has_ignored(monkeypatch, is_given_up) -> None:
+    monkeypatch.setattr("coordlib.api.context.owed_messages.OUTCOME_POLLS_MAX", 1)
+    if is_given_up:
+        monkeypatch.setattr("coordlib.api.transactions.late_hooks.TRANSACTIONS_MAX", 0)
+    calls, sent = [], []
+
+    def handle(event) -> None:
+        calls.append(event.type)
+        with suppress(coordlib.TransactionOutcomeUnknown), cluster.transaction(timeout=60):
+            if len(calls) == 1:
+                cluster.map("stock")["a"] = 1
+            defer("invoice", partial(sent.append, "invoice"))
+
+    with coordlib.local() as cluster:
+        position = cluster.stream("order").append(("Paid", {})).position
+        with monkeypatch.context() as patch:
+            outage = Outage(patch, is_decided=True)
+            with cluster.consumer_group("invoices", {"Paid": handle}, attempts=1) as group:
+                until(group.parked)
+            (parked,) = group.parked()
+            assert ("was dropped" if is_given_up else "not known yet") in parked.error
+            outage.end.set()
+        until(lambda: is_given_up or sent)
+        monkeypatch.undo()
+        group.replay(position)
+    assert (sent, len(calls)) == (["invoice"], 1 + is_given_up)
 
 
 def errors_in(caplog: pytest.LogCaptureFixture) -> str:

@@ -202,6 +202,24 @@ def test_tasks_are_published_when_the_broker_accepts_them_again(
     until(lambda: q.redis.llen("celery") == len(q.rq) == q.redis.llen("dramatiq:default") == len(q.huey) == 1)
 
 
+@each_library
+def test_an_event_is_handled_only_once_the_broker_has_its_task(cluster: Cluster, q: Queues, name: str) -> None:
+    @cluster.transactional
+    def handle(event: Any) -> None:
+        cluster.counter("calls").add(1)
+        LIBRARIES[name].send(q, 1)
+
+    q.redis.config_set("min-replicas-to-write", 1)
+    position = cluster.stream("order").append(("Paid", {})).position
+    with cluster.consumer_group("tasks", {"Paid": handle}) as group:
+        until(lambda: "NOREPLICAS" in str(group.error))
+        assert not group.wait(position, timeout=0)
+        q.redis.config_set("min-replicas-to-write", 0)
+        assert group.wait(position, timeout=60)
+    assert q.redis.llen("celery") + len(q.rq) + q.redis.llen("dramatiq:default") + len(q.huey) == 1
+    assert cluster.counter("calls").value() == 1
+
+
 def make_eager(q: Queues) -> None:
     q.celery.conf.task_always_eager = q.huey.immediate = True
     q.rq = rq.Queue(connection=q.redis, is_async=False)
