@@ -16,13 +16,17 @@ application sets it up itself, and in `coordlib.integrations` if coordlib does s
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
 from typing import Final, Protocol
+
+from coordlib.system.triggers import CALLBACK
 
 __all__ = [
     "CommitRegistrar",
     "Framework",
     "HookContext",
+    "callback_cleanups",
     "frameworks",
     "independent_aliases",
     "iterator_attributes",
@@ -67,9 +71,6 @@ class Framework(Protocol):
     def outside_request(self) -> AbstractContextManager[None]:
         """Return a context manager for running a commit or rollback hook outside the request's database transaction."""
 
-    def around_callback(self) -> AbstractContextManager[None]:
-        """Return a context manager for a callback, which replaces broken connections and closes old ones."""
-
     def release_thread(self) -> None:
         """
         Close the current thread's database connection after a hook has run on it.
@@ -107,6 +108,11 @@ The aliases of Django's databases that stay out of transactions, because they we
 An alias may be added before Django is configured.
 """
 
+callback_cleanups: Final[ContextVar[dict[object, Callable[[], None]] | None]] = ContextVar(
+    "coordlib_callback", default=None
+)
+"""The connections that the running callback has used, each with its clean-up function, or None outside a callback."""
+
 
 @contextmanager
 def like_a_request() -> Iterator[None]:
@@ -116,7 +122,13 @@ def like_a_request() -> Iterator[None]:
     A framework only replaces broken and old connections around a web request. Without this, a thread or task that
     serves no requests would keep a broken connection for ever.
     """
-    with ExitStack() as stack:
-        for framework in frameworks:
-            stack.enter_context(framework.around_callback())
+    CALLBACK.fire()
+    outer = callback_cleanups.get()
+    cleanups: dict[object, Callable[[], None]] = {}
+    callback_cleanups.set(cleanups)
+    try:
         yield
+    finally:
+        callback_cleanups.set(outer)
+        for clean_up in list(cleanups.values()):
+            clean_up()

@@ -18,6 +18,7 @@ then. The triggers are:
 * `DECORATION`, when one of coordlib's decorators is applied to a function;
 * `LOCK`, when a lock is about to be acquired;
 * `SEQUENTIAL_MAP`, when such a map is opened;
+* `CALLBACK`, when a handler or another callback of the application is about to be called;
 * `TRANSACTION`, when a middleware is set up or a transaction is about to be begun or joined;
 * `VIEW_BATCH`, when a projection, which keeps a database's tables up to date from events, is about to run its handlers;
 * `MAY_BE_CALLEE`, at any sign that this process may serve calls as part of another process's transaction;
@@ -45,6 +46,7 @@ from coordlib.integrations.arguments import ITERATOR_ATTRIBUTES, find_uploads
 from coordlib.integrations.routes import is_new_view
 from coordlib.integrations.tasks import is_task
 from coordlib.system.triggers import (
+    CALLBACK,
     CREATION,
     DECORATION,
     LOCK,
@@ -91,6 +93,7 @@ TABLE: Final = (
     (DECORATION, "fastapi", "routes:FASTAPI_ROUTES.install"),
     (DECORATION, "flask", "routes:watch_flask"),
     (DECORATION, "starlette.routing", "routes:watch_starlette"),
+    (CALLBACK, "django.db", "orms:watch_django_callbacks"),
     (TRANSACTION, "anyio", "thread_jobs:ANYIO.install"),
     (TRANSACTION, "asgiref.sync", "django:check_asgiref"),
     (TRANSACTION, "asgiref.sync", "thread_jobs:ASGIREF.install"),
@@ -132,6 +135,7 @@ MODULES: Final = {library: library for library in ADAPTERS} | {"django-mail": "d
 # The modules to preload in addition to those of `TABLE`. Each row is (a module of coordlib, the libraries' modules that
 # it needs). Ours is imported once the application has imported all of those.
 _ADAPTERS: Final = (
+    ("databases.django.callbacks", ["django.db"]),
     ("databases.django.resource", ["django.db"]),
     ("databases.mariadb.resource", ["MySQLdb"]),
     ("databases.mariadb.resource", ["pymysql"]),

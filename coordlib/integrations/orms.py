@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from coordlib.api.transactions.auto_enlisting import AutoEnlisterFinder
 
-__all__ = ["guard_configured_django", "guard_django", "guard_sqlalchemy"]
+__all__ = ["guard_configured_django", "guard_django", "guard_sqlalchemy", "watch_django_callbacks"]
 
 
 def guard_django() -> None:
@@ -33,6 +33,13 @@ def guard_configured_django() -> None:
 
     if configured_aliases():
         guard_django()
+
+
+def watch_django_callbacks() -> None:
+    """Make callbacks replace Django's broken connections, which also needs no registration."""
+    from coordlib.databases.django.callbacks import PATCHES
+
+    PATCHES.install()
 
 
 def guard_sqlalchemy() -> None:

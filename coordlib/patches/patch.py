@@ -54,6 +54,7 @@ class When(Enum):
 
     DECORATION = "first decorator"  # when `@locked`, `@transactional` or `@leader_only` is first applied
     LOCKS = "cluster object"  # when one is created or started, or at the first lock after the library was imported
+    CALLBACK = "first callback"  # before a handler, a callback of a watch or a lock, or a service is first called
     TRANSACTION = "first transaction"  # when the process sets up a middleware, or begins or joins a transaction
     REGISTRATION = "registration"  # when a SQLAlchemy engine or a Django database is registered
     BRANCH = "branch"  # on one connection, while it takes part in a transaction

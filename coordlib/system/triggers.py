@@ -19,6 +19,7 @@ from typing import Final
 from coordlib.system import fork
 
 __all__ = [
+    "CALLBACK",
     "CREATION",
     "DECORATION",
     "LOCK",
@@ -89,6 +90,9 @@ LOCK: Final = Trigger()
 
 SEQUENTIAL_MAP: Final = Trigger()
 """A sequential map is being opened."""
+
+CALLBACK: Final = Trigger()
+"""A function of the application, such as the handler of an event, is about to be called outside a web request."""
 
 TRANSACTION: Final = Trigger()
 """A middleware is being set up, or a transaction is about to be begun or joined."""

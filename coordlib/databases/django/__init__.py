@@ -8,5 +8,5 @@ Start with `resource`, which has the public class.
 * `registered` lists the registered databases for those modules.
 * `internals` and `patching` isolate the use of Django's private API. `catalogue` declares the replaced methods.
 * `tenants` and `thread_locals` carry a request's tenant over to the functions that run after its commit.
-* `atomic_blocks`, `row_locks`, `settings` and `migrations` each serve one smaller feature.
+* `atomic_blocks`, `callbacks`, `row_locks`, `settings` and `migrations` each serve one smaller feature.
 """

@@ -446,11 +446,6 @@ class Connection:
         finally:
             catalogue.DJANGO_NEW_CONNECTION.remove(wrapper)
 
-    @property
-    def is_idle(self) -> bool:
-        """True if the connection is open, and is outside any transaction."""
-        return self.wrapper.connection is not None and self.is_autocommit and not self.wrapper.in_atomic_block
-
     def discard(self) -> None:
         """Close the connection or return it to Django's pool. Unlike `close()`, this also works in an event loop."""
         wrapper = self.wrapper

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AbstractContextManager, nullcontext
-from contextvars import ContextVar
 from functools import cache, partial
 from typing import Final
 
@@ -22,12 +21,11 @@ from coordlib.databases.django import patching
 from coordlib.databases.django.atomic_blocks import last_used
 from coordlib.databases.django.atomic_requests import is_harmless
 from coordlib.databases.django.branches import DjangoBranch, SavepointBranch
+from coordlib.databases.django.callbacks import check_at_first_use
 from coordlib.databases.django.internals import Connection, Guard
 from coordlib.databases.django.registered import FindTransaction, attached
 from coordlib.databases.django.settings import configured_aliases
-from coordlib.databases.orm import watching_if_open
 from coordlib.databases.outside import OutsideConnection, beside_batch, refusal
-from coordlib.databases.pools import CONNECT_S
 from coordlib.databases.reporting import reporting
 from coordlib.databases.view_batches import running_batch
 from coordlib.frameworks import independent_aliases
@@ -39,20 +37,13 @@ from coordlib.txn.participants import label_of
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
-__all__ = ["CONNECTION_IN_USE", "callers_connection", "guard_connections", "used_by_callback", "watching_idle"]
+__all__ = ["CONNECTION_IN_USE", "callers_connection", "guard_connections"]
 
 CONNECTION_IN_USE: Final = (
     "this thread's connection to {!r} is in use by another transaction, and Django has only one for each thread. For "
     "independent work, add a second alias for the same database to DATABASES, and mark it with "
     "coordlib.independent(alias) or use it in a transaction with propagation='requires_new'"
 )
-
-used_by_callback: ContextVar[set[Connection] | None] = ContextVar("coordlib_django_callback", default=None)
-"""
-The connections that the running callback has looked up, or None outside a callback.
-
-A *callback* is a function that coordlib calls outside a web request, such as the handler of an event.
-"""
 
 
 @cache
@@ -86,11 +77,7 @@ def _look_up(guard: Guard, alias: str) -> Connection:
     if by_alias.get(alias) is not own:
         last_used.set({**by_alias, alias: own})
 
-    # Django replaces broken connections only between web requests, so do that here at a callback's first lookup.
-    used = used_by_callback.get()
-    if used is not None and own not in used:
-        used.add(own)
-        _discard_if_broken(own)
+    check_at_first_use(own.wrapper)  # a branch could not replace a broken connection once it has begun on it
 
     return _connection_for(own)
 
@@ -127,21 +114,6 @@ def _connection_for(own: Connection) -> Connection:
     if own.owner is not None:
         raise refusal(None, CONNECTION_IN_USE.format(alias))
     return own
-
-
-def _discard_if_broken(connection: Connection) -> None:
-    if connection.is_idle:
-        with watching_idle(connection):
-            if not connection.wrapper.is_usable():
-                connection.discard()
-
-
-def watching_idle(connection: Connection) -> AbstractContextManager[None]:
-    """Put a timeout on the health check of a connection to a registered database."""
-    resource = next((each for each in attached if each.alias == connection.wrapper.alias), None)
-    if resource is None:
-        return nullcontext()
-    return watching_if_open(lambda: resource.adapter.fileno(connection.driver_connection), CONNECT_S)
 
 
 def callers_connection(alias: str) -> Connection | None:

@@ -15,12 +15,12 @@ in the middleware would connect to databases that the view does not use, and do 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, Final
 
 from coordlib.credentials import hides_credentials
-from coordlib.databases.base import cleaning_up, explain_repeatable_read
+from coordlib.databases.base import explain_repeatable_read
 from coordlib.databases.django import patching
 from coordlib.databases.django.atomic_requests import mark_atomic_requests, take_over, try_to_commit_early
 from coordlib.databases.django.branches import DECORATOR_ADVICE, DjangoBranch, SavepointBranch, allows_durable_block
@@ -30,8 +30,6 @@ from coordlib.databases.django.lookup import (
     CONNECTION_IN_USE,
     callers_connection,
     guard_connections,
-    used_by_callback,
-    watching_idle,
 )
 from coordlib.databases.django.registered import SERVER_KINDS, AliasResource, FindTransaction, aliases_of, attached
 from coordlib.databases.django.tenants import capture_tenant
@@ -164,7 +162,7 @@ class Django(AliasResource):
             frameworks.remove(self)
         super().close()
 
-    # -- the methods of `coordlib.frameworks.Framework`, which the core calls around commits, hooks and callbacks
+    # -- the methods of `coordlib.frameworks.Framework`, which the core calls around commits and hooks
 
     def explain_rollback(self) -> str:
         """
@@ -210,27 +208,6 @@ class Django(AliasResource):
             if can_suspend and self._has_supported_driver and try_to_commit_early(self, connection):
                 return connection.suspending_request()
         return nullcontext()
-
-    @contextmanager
-    def around_callback(self) -> Iterator[None]:
-        """
-        Look after the connections of a callback, such as an event handler, as Django does for those of a request.
-
-        During the callback, the lookup adds each connection to `used`, and replaces it if it is broken. Afterwards, we
-        close those that are unusable or older than `CONN_MAX_AGE`, but only if they belong to this thread. A
-        coroutine's statements run on another thread, whose connection other tasks may still be using.
-        """
-        outer = used_by_callback.get()
-        used: set[Connection] = set()
-        used_by_callback.set(used)
-        try:
-            yield
-        finally:
-            used_by_callback.set(outer)
-            for connection in used.copy():
-                if connection.is_idle and connection is Connection.of_thread(connection.wrapper.alias):
-                    with cleaning_up(self.name), watching_idle(connection):
-                        connection.wrapper.close_if_unusable_or_obsolete()
 
     def release_thread(self) -> None:
         """Close the current thread's database connection, unless a branch is using it."""

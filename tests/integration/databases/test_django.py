@@ -41,6 +41,7 @@ from coordlib.databases.django.internals import Connection
 from coordlib.databases.django.resource import Django
 from coordlib.databases.postgresql.protocol import PostgreSQLBase
 from coordlib.errors import ConfigError, TransactionAborted, UsageError
+from coordlib.frameworks import like_a_request
 from coordlib.machine.transaction_replies import TxStatus
 from coordlib.txn.branches import Finish
 from tests.support import services
@@ -1523,6 +1524,16 @@ def test_a_callback_replaces_a_persistent_connection_that_was_lost(
             if kind == "service":
                 cluster.service("service").notify()
             kill_session(sessions.get(timeout=30))
+
+
+def test_a_callback_on_the_callers_thread_leaves_its_atomic_block_alone(register: Register) -> None:
+    register()
+    with transaction.atomic():
+        add("before")
+        with like_a_request():
+            add("in the callback")
+        add("after")
+    assert rows() == ["after", "before", "in the callback"]
 
 
 def test_an_async_consumer_replaces_a_connection_that_was_lost(register: Register) -> None:
