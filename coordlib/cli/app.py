@@ -37,6 +37,7 @@ _SUMMARIES: Final = {
     "ids": "inspect or generate ids, or skip ids after restoring a backup",
     "maps": "list, read and change replicated maps",
     "streams": "list, read and follow event streams, or append an event",
+    "consumers": "list consumers with their lag, and deal with parked events",
     "tx": "list transactions, show unfinished ones, and record manual decisions",
     "keys": "create or change the secret of a cluster, and derive client keys",
     "transfer": "transfer leadership to another member",
@@ -50,7 +51,7 @@ _SUMMARIES: Final = {
 
 _GROUPS: Final = {
     "common commands": ("status", "doctor", "serve", "keys"),
-    "data": ("locks", "maps", "tx", "streams", "ids"),
+    "data": ("locks", "maps", "tx", "streams", "consumers", "ids"),
     "members": ("members", "transfer", "move"),
     "backup and recovery": ("backup", "restore", "repair"),
 }
@@ -166,6 +167,6 @@ def _grouped_commands() -> str:
     """Return the list of commands for `--help`. It is written by hand, because argparse cannot group commands."""
     sections = []
     for title, names in _GROUPS.items():
-        lines = [f"  {name:<10}{_SUMMARIES[name]}" for name in names]
+        lines = [f"  {name:<11}{_SUMMARIES[name]}" for name in names]
         sections.append("\n".join([f"{title}:", *lines]))
     return "\n\n".join(sections)

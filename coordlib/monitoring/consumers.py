@@ -2,8 +2,8 @@
 The records in which the metrics and the status page receive the progress of consumer groups and projections.
 
 Both are *consumers*: they process the events of streams in order, and their *position* says how far they have got. A
-consumer group shares that work among its *workers*, and *parks* an event, which sets it aside, once all attempts to
-handle the event have failed.
+consumer group shares that work among its *workers*, and *parks* an event, which sets it aside, once it has failed too
+often. Unless the group limits its attempts, it then *holds* the event's stream until the event has been handled.
 
 This module has only the types. `api.consumers.progress` fills them in, because only the API knows how consumers store
 their positions. Monitoring cannot import the API, so it is given a `ReadGroups` function instead.
@@ -37,11 +37,12 @@ class Lag(NamedTuple):
 
 
 class GroupProgress(NamedTuple):
-    """A consumer group, with its number of running workers and of parked events."""
+    """A consumer group, with its number of running workers, of parked events and of held streams."""
 
     name: str
     workers: int
     parked: int
+    held: int
     lag: Lag
 
 

@@ -181,13 +181,19 @@ def _consumer_metrics(status: Status) -> Iterator[Metric]:
     workers = GaugeMetricFamily("coordlib_consumer_group_workers", "Running workers of this group.", labels=["group"])
     parked = GaugeMetricFamily(
         "coordlib_consumer_group_parked_events",
-        f"Events that this group has stopped retrying, counted up to {PARKED_COUNTED_MAX:,}.",
+        f"Failed events that this group has set aside, counted up to {PARKED_COUNTED_MAX:,}.",
+        labels=["group"],
+    )
+    held = GaugeMetricFamily(
+        "coordlib_consumer_group_held_streams",
+        "Streams that wait at a failed event or for a handler.",
         labels=["group"],
     )
     for name, group in groups.items():
+        held.add_metric([name], group.held)
         workers.add_metric([name], group.workers)
         parked.add_metric([name], group.parked)
-    yield from (workers, parked)
+    yield from (workers, parked, held)
     yield from _lag_metrics("consumer_group", "group", {name: group.lag for name, group in groups.items()})
     yield from _lag_metrics("projection", "projection", status.get("projections", {}))
 

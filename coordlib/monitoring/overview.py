@@ -130,7 +130,7 @@ def _read_consumer_groups(
     most_urgent = groups[:ROWS_MAX]
     problems: list[str] = []
     for group in most_urgent:
-        problems += group_problems(group, len(readers))
+        problems += group_problems(group)
     matching = [group for group in groups if group.name.startswith(prefix)]
     return [consumer_groups_table(matching)], problems
 

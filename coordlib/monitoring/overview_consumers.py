@@ -1,7 +1,8 @@
 """
 The part of the `overview` that shows the consumer groups, which process the events of streams.
 
-A group needs an operator's attention if it lags far behind, or if it has parked events (see `consumers`).
+A group needs an operator's attention if it lags far behind, or if it has parked events or held streams
+(see `consumers`).
 """
 
 from __future__ import annotations
@@ -10,7 +11,6 @@ import shlex
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from coordlib.key_prefixes import prefix_of
 from coordlib.monitoring.consumers import PARKED_COUNTED_MAX, GroupProgress
 from coordlib.monitoring.health import (
     format_duration,
@@ -38,15 +38,16 @@ def consumer_groups_table(groups: Sequence[GroupProgress]) -> OverviewTable:
     return OverviewTable("Consumer groups", columns, rows, has_more=len(groups) > ROWS_MAX, is_problem=is_problem)
 
 
-def group_problems(group: GroupProgress, shard_count: int) -> Iterator[str]:
+def group_problems(group: GroupProgress) -> Iterator[str]:
     subject = f"consumer group {group.name!r}"
+    set_aside = []
     if group.parked:
-        events = "1 parked event" if group.parked == 1 else f"{_format_parked(group)} parked events"
-        if shard_count == 1:
-            command = f"coordlib maps list coordlib.parked --prefix {shlex.quote(prefix_of(group.name))}"
-        else:
-            command = "ConsumerGroup.parked()"  # `maps list` reads only one shard, which may not be that of the group
-        yield f"{subject} has {events}: `{command}` shows the errors"
+        set_aside.append("1 parked event" if group.parked == 1 else f"{_format_parked(group)} parked events")
+    if group.held:
+        set_aside.append("1 held stream" if group.held == 1 else f"{group.held:,} held streams")
+    if set_aside:
+        command = f"coordlib consumers parked {shlex.quote(group.name)}"
+        yield f"{subject} has {' and '.join(set_aside)}: `{command}` shows why"
     if group.lag.age_ms > GROUP_LAG_MS_MAX:
         advice = "" if group.workers else ", and has no worker. Start one, or see `Admin.delete_consumer_group`"
         yield f"{subject} is {format_duration(group.lag.age_ms)} behind{advice}"
@@ -58,7 +59,7 @@ def urgency_order(group: GroupProgress) -> tuple[bool, int, str]:
 
 
 def _needs_attention(group: GroupProgress) -> bool:
-    return group.parked > 0 or group.lag.age_ms > GROUP_LAG_MS_MAX
+    return group.parked > 0 or group.held > 0 or group.lag.age_ms > GROUP_LAG_MS_MAX
 
 
 def _format_parked(group: GroupProgress) -> str:

@@ -26,6 +26,8 @@ import pytest
 
 from coordlib.api.activities import ActivityKind
 from coordlib.api.cluster.node import ClusterNode, existing_nodes
+from coordlib.api.consumers.group_state import HOLDS_SECTION, GroupKeys
+from coordlib.api.consumers.parked_events import discard_gen
 from coordlib.api.consumers.runner import WorkerActivity
 from coordlib.api.encoding.codec import decode_key
 from coordlib.api.maps.changes import revision_gen
@@ -34,7 +36,7 @@ from coordlib.api.stored_names import NameUse
 from coordlib.cbor import decode, encode
 from coordlib.eventual.log import KeyChange, Place
 from coordlib.eventual.strategies import STRATEGIES
-from coordlib.key_prefixes import name_in
+from coordlib.key_prefixes import name_in, split_key
 from coordlib.machine.counters import Counters
 from coordlib.machine.map_replies import MapRow
 from coordlib.machine.maps import Maps
@@ -61,7 +63,7 @@ The other internal maps hold leases and similar claims, which `isolation` releas
 
 _POSITION_MAPS: Final[dict[bytes, Callable[[str], str]]] = {
     # Each key starts with the consumer's name. A projection appears under "coordlib.projection.NAME".
-    b"coordlib.consumers": lambda key: name_in(key).removeprefix("coordlib.projection."),
+    b"coordlib.consumers": lambda key: name_in(key.removeprefix(HOLDS_SECTION)).removeprefix("coordlib.projection."),
     # The keys have the forms "NAME", "NAME@VIEW" and "whole:NAME@MAP".
     b"coordlib.projections": lambda key: key.removeprefix("whole:").partition("@")[0],
 }
@@ -205,6 +207,10 @@ class CleanSlate:
             consumer_of = _POSITION_MAPS[entry.map]
             if consumer_of(decode_key(entry.key)) not in running:
                 self._client.ask(RequestKind.COMMAND, Maps.delete.encode(entry.map, entry.key), entry.shard)
+            elif found := split_key(entry.key, HOLDS_SECTION):  # a running group must be told to resume the stream
+                name, position = found
+                keys = GroupKeys(self._client.connect()._node, name)
+                keys.node.run(discard_gen(keys, int(position)))
 
     def _keep_all_events(self) -> None:
         """Remove any limit that an earlier test has set on the retention of events."""

@@ -124,13 +124,21 @@ groups:
           summary: "The {{ $labels.kind }} {{ $labels.name }} is not making progress."
           runbook_url: docs/operate/incidents.md#a-consumer-is-stuck
 
-      # The next three use min, because a process that is cut off reports what it last saw.
+      # The next four use min, because a process that is cut off reports what it last saw.
       - alert: CoordlibEventsParked
         expr: min by (job, group) (coordlib_consumer_group_parked_events) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The consumer group {{ $labels.group }} has parked {{ $value }} events, and will not retry them."
+          summary: "The consumer group {{ $labels.group }} has set aside {{ $value }} events that kept failing."
+          runbook_url: docs/operate/incidents.md#events-are-parked
+
+      - alert: CoordlibStreamsHeld
+        expr: min by (job, group) (coordlib_consumer_group_held_streams) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The consumer group {{ $labels.group }} has stopped {{ $value }} streams at an event that it cannot handle."
           runbook_url: docs/operate/incidents.md#events-are-parked
 
       - alert: CoordlibConsumerGroupBehind

@@ -20,6 +20,8 @@ from coordlib import cbor
 from coordlib.api.admin.members import AsyncMembers, Members
 from coordlib.api.base import Node, Revision, ask_gen, encode_name
 from coordlib.api.consumers.consumer_groups import delete_group_gen
+from coordlib.api.consumers.group_state import GroupKeys
+from coordlib.api.consumers.group_types import retire_gen
 from coordlib.api.routing import ask_each_gen, count_gen, shard_for
 from coordlib.api.streams.stream import keep_events_gen
 from coordlib.config.model import check_name
@@ -149,6 +151,23 @@ class Admin:
         node = shard_for(self._node, name)
         return node.run(delete_group_gen(node, name))
 
+    def retire_event_type(self, group: str, type: str) -> bool:
+        """
+        Let a consumer group skip the events whose handler you have removed, and return False if it already does.
+
+        The streams that wait at such an event continue without it. A worker that starts with a handler for the type
+        records it again.
+
+        Args:
+            type: The name under which the events are stored, such as "Refunded" or "Account.deposited".
+
+        Raises:
+            ConditionFailed: A running worker has the handler. Nothing was changed.
+            NoQuorum, CommitTimeout: It is safe to call this again.
+        """
+        keys = GroupKeys(self._node, group)
+        return keys.node.run(retire_gen(keys, type))
+
 
 class AsyncAdmin:
     """
@@ -199,6 +218,11 @@ class AsyncAdmin:
         """
         node = shard_for(self._node, name)
         return await node.arun(delete_group_gen(node, name))
+
+    async def retire_event_type(self, group: str, type: str) -> bool:
+        """Let a consumer group skip the events whose handler you have removed. See `Admin.retire_event_type`."""
+        keys = GroupKeys(self._node, group)
+        return await keys.node.arun(retire_gen(keys, type))
 
 
 def list_locks_gen(node: Node, prefix: str) -> OpGen[list[LockSummary]]:

@@ -1,50 +1,40 @@
 """
 The worker of a consumer group.
 
-Each partition has a *claim*, which is a key in the cluster that records its owner and how far it has been processed.
-Each worker has an ephemeral key.
+In each round, a worker reads the group's keys (see `group_state`), releases and claims partitions, resumes the streams
+that it has held (see `held_streams`), processes new events, and *acknowledges* them by advancing the positions in its
+claims (see `group_claims`). Each shard numbers its own events, so positions are compared with functions such as
+`reaches` and `latest`.
 
-In each round, a worker reads the group's keys (see `group_state`), releases and claims partitions, processes events,
-and *acknowledges* them by advancing the positions in its claims. Each shard numbers its own events, so positions are
-compared with functions such as `reaches` and `latest`.
-
-Invariants:
-
-- All events of a partition up to the position in its claim have been processed or parked. This position never
-  decreases.
-- A worker claims a partition only if the owner has released it or has lost its ephemeral key. A lost key is never
-  recreated.
-- A worker writes only while its ephemeral key exists, and only if the claims have not changed since it read them.
-- A worker calls a handler only after recording the attempt in the claim.
+Invariant: a worker calls a handler only after recording the attempt, in the claim or in a hold.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
-from itertools import count
+from collections.abc import Mapping, Set
 from typing import Final, NamedTuple
 
+from coordlib.api.consumers.group_claims import WorkerClaims
 from coordlib.api.consumers.group_state import (
     ALL_PARTITIONS,
     NO_OWNER,
-    NOTHING_ATTEMPTED,
+    TYPES,
     WORKER_PREFIX,
-    Claim,
     GroupSpec,
+    HeldEvent,
+    error_text,
     partition_of,
 )
-from coordlib.api.consumers.interests import Interest
+from coordlib.api.consumers.group_types import HandledType, WorkerTypes, covers, decode_types, encode_types
+from coordlib.api.consumers.held_streams import ATTEMPTS_IN_PLACE, WORKER_DIED, HeldStreams, missing_handler_error
 from coordlib.api.consumers.worker import Warn
-from coordlib.api.encoding.codec import encode_value
 from coordlib.api.feeds.positions import earliest, index_of, just_before, latest, part_of, reaches
 from coordlib.api.recipes.groups import Roster
-from coordlib.api.recipes.prefixes import EphemeralKey, Items, KeyPrefix
 from coordlib.api.streams.events import Event
 from coordlib.api.streams.subscriptions import BatchSubscription
 from coordlib.errors import RevisionCompacted
 from coordlib.frameworks import like_a_request
-from coordlib.operations.backoff import backoff
 from coordlib.operations.request import FOREVER_MS, OpGen, Pause
 
 __all__ = ["GroupWorker"]
@@ -58,12 +48,9 @@ How long a worker processes events before it acknowledges them all in one write.
 A running handler is allowed to finish.
 """
 
-DELAY_MS_MAX: Final = 30_000  # between two attempts at an event, unless `retry_delay` is longer
-_WORKER_DIED: Final = "its worker has died or lost its session while it handled this event"
-
 
 class _Retry(NamedTuple):
-    """A failed event that is waiting to be retried, and that blocks its partition until then."""
+    """An event that is waiting to be retried, and that blocks its partition until then."""
 
     position: int
     due_ms: int
@@ -79,41 +66,32 @@ class GroupWorker:
 
     Attributes:
         current: The event whose handler is running, or None.
-        failure: The error of an event that is waiting to be retried, or None.
+        failure: The reason why an event is waiting to be retried, or None.
         is_busy: True while `Cluster.close` has to wait for this worker. It is set before the last check of
             `is_stopped`, so that a concurrent `close` either waits for the handler or prevents the call.
+        is_stopped: True once `stop` has been called.
+        has_recorded_types: True once the other workers can no longer pass events of this worker's types.
     """
 
     def __init__(self, group: GroupSpec, unique: str, warn: Warn) -> None:
         self.current: object = None
         self.failure: Exception | None = None
         self.is_busy = False
+        self.is_stopped = False
+        self.has_recorded_types = False
         self._group = group
         self._warn = warn
-        self._clock = group.node.clock
-        self._names = (f"{WORKER_PREFIX}{unique}.{number}" for number in count())  # a new one each time that it joins
-        self._name = ""  # the name of the current ephemeral key, which is also the `owner` in this worker's claims
-        self._ephemeral: EphemeralKey | None = None
-        self._interest = Interest(f"consumer group {group.name!r}", group.handlers.labels, group.category)
-        self._stored: Items = {}  # the group's keys, as this worker has last read or written them
-        self._subscription = BatchSubscription(group.node, after=0, types=group.handlers.types, category=group.category)
-
-        # The following are keyed by partition.
-        # Invariant: some worker has handled or parked all events of the partition up to this position.
-        self._done_up_to = dict.fromkeys(ALL_PARTITIONS, group.after)
-        # The `Claim.attempted_up_to` of earlier owners. Any event up to this position may have killed one of them.
-        self._suspect_up_to = dict.fromkeys(ALL_PARTITIONS, NOTHING_ATTEMPTED)
-        # The number of attempts at each event that has failed or is a suspect, by the event's position.
-        self._attempts: dict[str, dict[int, int]] = {partition: {} for partition in ALL_PARTITIONS}
-        self._retries: dict[str, _Retry] = {}
+        self._clock = group.keys.node.clock
+        self._types = WorkerTypes(group)
+        self._claims = WorkerClaims(group, unique, encode_types(self._types.own))
+        self._held = HeldStreams(group, self._claims, self._types, self, warn)
+        self._subscription = self._subscribe()
+        self._retries: dict[str, _Retry] = {}  # by partition
 
     def stop(self) -> None:
         """Ask the worker to stop once it has processed the current event. This method is thread-safe."""
+        self.is_stopped = True
         self._subscription.close()
-
-    @property
-    def is_stopped(self) -> bool:
-        return self._subscription.is_closed
 
     @property
     def subscription(self) -> BatchSubscription:
@@ -127,23 +105,21 @@ class GroupWorker:
         """
         owned = yield from self._rebalance_gen()
         try:
+            yield from self._held.resume_gen(self._clock() + ROUND_MS)
             yield from self._work_gen(owned)
-            yield from self._store_claims_gen(dict.fromkeys(owned, self._name))  # acknowledge
+            yield from self._claims.store_gen(dict.fromkeys(owned, self._claims.name))  # acknowledge
         finally:
             self.is_busy = False
-        # Forget a retry if the worker has lost the partition, or if the event has been processed or parked since.
+        # Forget a retry if the worker has lost the partition, or if the event has been processed or set aside since.
         self._retries = {
             partition: retry
             for partition, retry in self._retries.items()
-            if partition in owned and not reaches(self._done_up_to[partition], retry.position)
+            if partition in owned and not self._claims.progress[partition].is_done(retry.position)
         }
-        self.failure = next((retry.error for retry in self._retries.values()), None)
+        self.failure = next((retry.error for retry in self._retries.values()), self._held.failure)
 
     def leave_gen(self) -> OpGen[None]:
-        """Release all partitions by deleting the worker's ephemeral key. The deletion completes in the background."""
-        ephemeral, self._ephemeral = self._ephemeral, None
-        if ephemeral is not None:
-            yield ephemeral.withdrawal()
+        return self._claims.leave_gen()
 
     def close(self) -> None:
         """Do nothing, because the ephemeral key is removed when the session expires."""
@@ -156,112 +132,84 @@ class GroupWorker:
 
         The worker releases partitions that have been reassigned, and claims the ones assigned to it that are free.
         """
-        if not self._has_ephemeral_key:
-            yield from self._join_gen()
-        _revision, self._stored = yield from self._group.claims.read_gen()
-        if self._name not in self._stored:  # the key has been lost, so join again in the next round
-            yield from self.leave_gen()
-            return []
-        roster = Roster({item: None for item in self._stored if item.startswith(WORKER_PREFIX)})
-        # Each worker's key lists the events that it handles. Log a warning if they differ from ours.
-        self._interest.compare({self._stored[worker] for worker in roster})
-        owners = self._review_claims(roster)
-        is_stored = yield from self._store_claims_gen(owners)
-        if not is_stored:
-            return []
-        return [partition for partition, owner in owners.items() if owner != NO_OWNER]
+        is_ready = yield from self._claims.read_gen()
+        if is_ready:
+            is_ready = yield from self._record_types_gen()
+        owned = []
+        if is_ready:
+            owners = self._choose_owners()
+            is_stored = yield from self._claims.store_gen(owners)
+            owned = [partition for partition, owner in owners.items() if is_stored and owner == self._claims.name]
+        yield from self._held.load_gen(owned)
+        return owned
 
-    def _review_claims(self, roster: Roster) -> dict[str, str]:
-        """
-        Adopt the progress in the stored claims, and return the new owner of each claim that this worker has to store.
+    def _record_types_gen(self) -> OpGen[bool]:
+        """Add this worker's types to the group's, and read those that it lacks too. Return False after a conflict."""
+        types = self._types
+        recorded = decode_types(self._claims.stored.get(TYPES))
+        if not types.own <= recorded:
+            is_stored = yield from self._claims.store_types_gen(encode_types(recorded | types.own))
+            if not is_stored:
+                return False
+        self.has_recorded_types = True
+        missing_before = types.missing
+        types.compare(recorded)
+        if types.missing != missing_before:
+            self._subscription.close()
+            self._subscription = self._subscribe()
+        if newly_missing := types.missing - missing_before:
+            log.warning(
+                "this worker of consumer group %r has no handler for %s. Such events and the rest of their streams "
+                "wait for a worker that has one. If you have removed the handler for good, retire its type with "
+                "`coordlib consumers retire`",
+                self._group.keys.name,
+                ", ".join(sorted(map(str, newly_missing))),
+                extra={"event": "consumer.handlers-differ"},
+            )
+        return True
 
-        That is this worker for a partition that it keeps or takes over, and `NO_OWNER` for one that it releases.
-        """
+    def _subscribe(self) -> BatchSubscription:
+        types = self._types
+        return BatchSubscription(self._group.keys.node, after=0, types=types.to_read, category=types.category_to_read)
+
+    def _choose_owners(self) -> dict[str, str]:
+        """Return the new owner of each partition that this worker owns or takes over."""
+        name = self._claims.name
+        stored = self._claims.stored
+        workers = {item: decode_types(value) for item, value in stored.items() if item.startswith(WORKER_PREFIX)}
         # Every worker computes the same assignment from the names of the workers, so no coordinator is needed.
-        assigned = roster.share(ALL_PARTITIONS)[self._name]
         owners = {}
-        for partition in ALL_PARTITIONS:
-            claim = Claim.of(self._stored.get(partition))
-            is_owned = claim.owner == self._name
-            if not is_owned:  # adopt the record of the last owner, in case this worker takes over
-                self._suspect_up_to[partition] = claim.attempted_up_to
-                self._attempts[partition] = dict(claim.attempts)
-            self._done_up_to[partition] = latest(self._done_up_to[partition], claim.position)
-            # A partition is free if its owner is not in the roster, because it was released or the owner's key is gone.
-            if partition in assigned and (is_owned or claim.owner not in roster):
-                owners[partition] = self._name
-            elif is_owned:
-                owners[partition] = NO_OWNER
-        return owners
+        for assignee, partitions in Roster(dict.fromkeys(workers)).share(ALL_PARTITIONS).items():
+            # A worker that lacks some of this one's types would only hand the partition back.
+            may_release = assignee != name and all(covers(workers[assignee], *each) for each in self._types.own)
+            for partition in partitions:
+                owner = self._claims.progress[partition].owner
+                if owner == name:
+                    owners[partition] = self._worker_for_holds(partition, workers) or (
+                        NO_OWNER if may_release else name
+                    )
+                elif assignee == name and owner not in workers:  # it was released, or its owner's key is gone
+                    owners[partition] = name
+        return dict(sorted(owners.items()))
 
-    def _join_gen(self) -> OpGen[None]:
-        """Join the group under a new name, after withdrawing any earlier key."""
-        yield from self.leave_gen()
-        self._name = next(self._names)
-        self._ephemeral = EphemeralKey(self._group.claims, self._name, self._interest.encoded)
-        yield from self._ephemeral.write_gen()
-
-    @property
-    def _has_ephemeral_key(self) -> bool:
-        """True if this worker's ephemeral key still exists, as far as this process can tell without asking."""
-        return self._ephemeral is not None and self._ephemeral.is_present
-
-    def _build_claim(self, partition: str, owner: str, attempted_up_to: int) -> Claim:
-        """Build the claim to store for a partition, and forget the attempts at events that are done."""
-        done = self._done_up_to[partition]
-        attempted_up_to = latest(self._suspect_up_to[partition], attempted_up_to)
-        if reaches(done, attempted_up_to):
-            attempted_up_to = NOTHING_ATTEMPTED  # every attempted event is done, so there would be no suspects
-        attempts = {event: number for event, number in self._attempts[partition].items() if not reaches(done, event)}
-        self._attempts[partition] = attempts
-        return Claim(owner, done, attempted_up_to, tuple(attempts.items()))
-
-    def _store_claims_gen(self, owners: Mapping[str, str], attempted_up_to: int = NOTHING_ATTEMPTED) -> OpGen[bool]:
-        """
-        Store the owner, acknowledged position and attempt counts of each partition in `owners`.
-
-        Return False if nothing was written, because this worker's key is gone or another worker has changed a claim.
-
-        Args:
-            owners: The owner to store for each partition.
-            attempted_up_to: The end of the page of events that this worker is about to attempt, if any.
-        """
-        claims = {
-            partition: self._build_claim(partition, owner, attempted_up_to).encode()
-            for partition, owner in owners.items()
-        }
-        changes = {partition: claim for partition, claim in claims.items() if claim != self._stored.get(partition)}
-        if not changes:
-            return True
-        is_written = yield from self._write_if_unchanged_gen(self._group.claims, changes, list(changes))
-        if is_written:
-            self._stored.update(changes)
-        return is_written
-
-    def _write_if_unchanged_gen(self, target: KeyPrefix, changes: Items, partitions: Sequence[str]) -> OpGen[bool]:
-        """
-        Write `changes` on the condition that this worker's key exists and the claims of `partitions` are unchanged.
-
-        Return True if the changes were written.
-        """
-        claims = self._group.claims
-        conditions = [claims.has(item, self._stored.get(item)) for item in (self._name, *partitions)]
-        try:
-            return (yield from target.write_gen(changes, conditions))
-        except Exception:
-            # The write may still take effect and release a partition that is in use, so rejoin under a new name.
-            yield from self.leave_gen()
-            raise
+    def _worker_for_holds(self, partition: str, workers: Mapping[str, Set[HandledType]]) -> str | None:
+        """Return a worker that has a handler for which a stream of `partition` is waiting, if there is one."""
+        for hold in self._held.for_other_workers(partition):
+            capable = [name for name, types in workers.items() if covers(types, hold.type, hold.stream)]
+            if capable:
+                return Roster(dict.fromkeys(capable)).owner(partition)
+        return None
 
     # -- processing events
 
     def _work_gen(self, owned: list[str]) -> OpGen[None]:
         """Wait for events in the `owned` partitions, and process them until the round is over."""
         end_ms = FOREVER_MS  # the round's time starts to run after the first fetch
+        resume_ms = max(self._held.next_due_ms, self._clock() + ROUND_MS)
         is_page_complete = True
         while True:
             now_ms = self._clock()
-            if not is_page_complete or now_ms >= end_ms or self.is_stopped:
+            if not is_page_complete or now_ms >= min(end_ms, resume_ms) or self.is_stopped:
                 return
             blocked = {partition: retry.due_ms for partition, retry in self._retries.items() if retry.due_ms > now_ms}
             ready = [partition for partition in owned if partition not in blocked]
@@ -271,7 +219,7 @@ class GroupWorker:
                 self._subscription.seek(self._subscription.position)
                 yield Pause(ROUND_MS / 1000)
                 return
-            events = yield from self._fetch_gen(ready, until_ms=min([end_ms, *blocked.values()]))
+            events = yield from self._fetch_gen(ready, until_ms=min([end_ms, resume_ms, *blocked.values()]))
             end_ms = min(end_ms, self._clock() + ROUND_MS)
             is_page_complete = yield from self._process_page_gen(events, owned, ready, end_ms)
 
@@ -284,49 +232,59 @@ class GroupWorker:
 
         Each attempt is recorded in the claim first, to protect the group from an event whose handler kills the process.
         To save writes, one record normally covers the whole page. If the worker dies, each event of that page becomes a
-        *suspect*. The next owner records every attempt at a suspect separately, so the event that kills workers uses up
-        its attempts and is parked.
+        *suspect*. The next owner records every attempt at a suspect separately, which singles out the one that kills.
         """
-        owners = dict.fromkeys(owned, self._name)
+        claims = self._claims
+        owners = dict.fromkeys(owned, claims.name)
         page_done_up_to = self._subscription.position  # the end of the page, unless the loop stops early
         has_reached_end = True
         is_page_recorded = False  # the claims record an attempt at this whole page
         for event in events:
             partition = partition_of(event.stream)
-            if partition not in ready or reaches(self._done_up_to[partition], event.position):
+            progress = claims.progress[partition]
+            if partition not in ready or progress.is_done(event.position) or not self._is_next(event):
                 continue
-            earlier_attempts = self._attempts[partition].get(event.position, 0)
-            is_suspect = earlier_attempts > 0 or reaches(self._suspect_up_to[partition], event.position)
-            self.is_busy = True
-            may_attempt = not self.is_stopped and self._has_ephemeral_key and self._clock() < end_ms
+            earlier_attempts = progress.attempts.get(event.position, 0)
+            is_suspect = earlier_attempts > 0 or reaches(progress.suspect_up_to, event.position)
+            may_attempt = self.may_call() and self._clock() < end_ms
 
             # Record the attempt. If that write is refused, this worker may have lost its partitions, and must stop too.
             if may_attempt and is_suspect:
-                self._attempts[partition][event.position] = earlier_attempts + 1
-                may_attempt = yield from self._store_claims_gen(owners)
+                progress.attempts[event.position] = earlier_attempts + 1
+                may_attempt = yield from claims.store_gen(owners)
                 is_page_recorded = False  # that write has replaced this worker's record of the page, if it had one
             elif may_attempt and not is_page_recorded:
-                may_attempt = yield from self._store_claims_gen(owners, attempted_up_to=events[-1].position)
+                may_attempt = yield from claims.store_gen(owners, attempted_up_to=events[-1].position)
                 is_page_recorded = True
             if not may_attempt:
+                if is_suspect:
+                    progress.attempts[event.position] = earlier_attempts
                 page_done_up_to = just_before(event.position)
                 has_reached_end = False
                 break
 
             is_done = yield from self._handle_gen(partition, event, earlier_attempts + 1)
             if is_done:
-                self._done_up_to[partition] = latest(self._done_up_to[partition], event.position)
+                progress.advance(event.position)
+                progress.called_up_to = latest(progress.called_up_to, event.position)
             else:
-                self._done_up_to[partition] = latest(self._done_up_to[partition], just_before(event.position))
+                progress.advance(just_before(event.position))
                 ready.remove(partition)
         # The partitions without a failure also move past the events of other partitions and of unhandled types.
         for partition in ready:
-            self._done_up_to[partition] = latest(self._done_up_to[partition], page_done_up_to)
+            claims.progress[partition].advance(page_done_up_to)
         return has_reached_end
+
+    def _is_next(self, event: Event) -> bool:
+        """Return True if the group wants `event`, and no earlier event of its stream is held."""
+        types = self._types
+        if event.stream in self._held:
+            return False
+        return not types.missing or types.handles(event.type, event.stream) or types.lacks(event.type, event.stream)
 
     def _fetch_gen(self, partitions: list[str], until_ms: int) -> OpGen[list[Event]]:
         """Fetch the next batch of events, starting from the position of the partition that is furthest behind."""
-        since = earliest(self._done_up_to[partition] for partition in partitions)
+        since = earliest(self._claims.progress[partition].done_up_to for partition in partitions)
         if since != self._subscription.position:
             self._subscription.seek(since)
         try:
@@ -349,56 +307,71 @@ class GroupWorker:
         shard = index_of(resume_after - since)
         return part_of(since, shard) == part_of(self._group.after, shard)
 
-    def _handle_gen(self, partition: str, event: Event, attempt: int) -> OpGen[bool]:
-        """
-        Call the handler for `event` unless its attempts are used up.
+    def may_call(self) -> bool:
+        self.is_busy = True
+        return not self.is_stopped and self._claims.is_member
 
-        Return True if the event was processed or parked.
-        """
-        group = self._group
-        failure: Exception
-        if attempt > group.attempts_max:
-            # The last permitted attempt was recorded, but it neither succeeded nor led to the event being parked.
-            failure = RuntimeError(_WORKER_DIED)
+    def call_gen(self, event: Event) -> OpGen[Exception | None]:
+        self.current = event
+        try:
+            with like_a_request():
+                yield from self._group.handlers.call_gen(event)
+        except Exception as error:  # raised by the application
+            return error
+        finally:
+            self.current = None
+        return None
+
+    def _handle_gen(self, partition: str, event: Event, attempt: int) -> OpGen[bool]:
+        """Call the handler for `event`, or set the event aside. Return False if its partition has to wait for it."""
+        progress = self._claims.progress[partition]
+        if self._types.missing and self._types.lacks(event.type, event.stream):
+            progress.attempts.pop(event.position, None)
+            is_held = yield from self._held.add_gen(HeldEvent.at(event))
+            if not is_held:
+                error = missing_handler_error(HeldEvent.at(event))
+                self._retries[partition] = _Retry(event.position, self._clock() + ROUND_MS, error)
+            return is_held
+        failure: Exception | None
+        has_killed = self._has_killed_workers(partition, event, attempt - 1)
+        if has_killed:
+            failure = RuntimeError(WORKER_DIED)
         else:
-            self.current = event
-            try:
-                with like_a_request():
-                    yield from group.handlers.call_gen(event)
-            except Exception as error:  # raised by the application
-                failure = error
-            else:
+            failure = yield from self.call_gen(event)
+            if failure is None:
                 return True
-            finally:
-                self.current = None
             if self.is_stopped:
                 # The shutdown may have caused the failure, so the attempt must not count towards parking the event.
-                self._attempts[partition][event.position] = attempt - 1
+                progress.attempts[event.position] = attempt - 1
                 self._warn(f"is stopping, and leaves {event!r} to the next worker", failure)
                 return False
-        return (yield from self._park_or_retry_gen(partition, event, attempt, failure))
-
-    def _park_or_retry_gen(self, partition: str, event: Event, attempt: int, failure: Exception) -> OpGen[bool]:
-        """Park a failed event if its attempts are used up, or else schedule a retry. Return True if it was parked."""
-        group = self._group
-        self._attempts[partition][event.position] = attempt
-        if attempt >= group.attempts_max:
-            parked = {str(event.position): encode_value([event.stream, event.type, _error_text(failure)])}
-            is_parked = yield from self._write_if_unchanged_gen(group.parked, parked, [partition])
-            if is_parked:
-                extra = {"event": "consumer.parked"}
-                log.error("consumer group %r has parked %r", group.name, event, exc_info=failure, extra=extra)
+        progress.attempts[event.position] = attempt
+        if has_killed or attempt >= (self._group.attempts_max or ATTEMPTS_IN_PLACE):
+            hold = HeldEvent.at(event)._replace(error=error_text(failure), attempts=attempt, deaths=int(has_killed))
+            is_set_aside = yield from self._set_aside_gen(event, hold, failure)
+            if is_set_aside:
                 return True
-        # The event has attempts left, or the write that would have parked it was refused.
-        delay_ms = backoff(attempt - 1, group.retry_delay_ms, max(group.retry_delay_ms, DELAY_MS_MAX))
+        # The event has attempts left, or the write that would have set it aside was refused.
+        delay_ms = self._group.delay_ms(attempt)
         self._retries[partition] = _Retry(event.position, self._clock() + delay_ms, failure)
         self._warn(f"tries {event!r} again in {delay_ms} ms", failure)
         return False
 
+    def _has_killed_workers(self, partition: str, event: Event, earlier_attempts: int) -> bool:
+        """Return True if `event` must be set aside without another call, because of attempts that never ended."""
+        if self._group.attempts_max is not None:
+            return earlier_attempts >= self._group.attempts_max
+        # Holding a stream loses nothing, so it is enough that one worker has died while it attempted only this event.
+        is_suspect = reaches(self._claims.progress[partition].suspect_up_to, event.position)
+        retry = self._retries.get(partition)
+        has_failed_here = retry is not None and retry.position == event.position
+        return is_suspect and earlier_attempts > 0 and not has_failed_here
 
-def _error_text(error: Exception) -> str:
-    """Return the text to store with a parked event: the error's `repr` in ASCII, cut to 500 characters."""
-    try:
-        return f"{error!a:.500}"
-    except Exception:  # raised by the application's `__repr__`
-        return type(error).__name__
+    def _set_aside_gen(self, event: Event, hold: HeldEvent, failure: Exception) -> OpGen[bool]:
+        """Hold the stream of a failed event, or park the event if the group limits its attempts."""
+        is_final = self._group.attempts_max is not None
+        is_set_aside = yield from self._held.add_gen(hold.parked() if is_final else hold, failure)
+        if is_set_aside:
+            text = "consumer group %r has parked %r" if is_final else "consumer group %r holds the stream of %r"
+            log.error(text, self._group.keys.name, event, exc_info=failure, extra={"event": "consumer.parked"})
+        return is_set_aside

@@ -4,7 +4,7 @@ Measuring how far consumer groups and projections are behind, for the metrics an
 A position says how far a consumer has read. The *lag* is the number of events after the position, and the age of the
 oldest of them.
 
-A consumer group stores each partition's position in a `Claim`. It also stores the events that it has parked. Both are
+A consumer group stores each partition's position in a `Claim`. It also stores its holds and parked events. All are
 keys in replicated maps, so `read_groups` finds a group even if none of its workers runs. The position of a projection
 may be in the application's database, so only the processes that run the projection can report its lag.
 
@@ -20,9 +20,18 @@ from functools import partial
 from typing import Any, Final
 
 from coordlib.api.base import Node
-from coordlib.api.consumers.group_state import ALL_PARTITIONS, WORKER_PREFIX, Claim
+from coordlib.api.consumers.group_state import (
+    ALL_PARTITIONS,
+    HOLDS_SECTION,
+    WORKER_PREFIX,
+    Claim,
+    HeldEvent,
+    HoldStatus,
+    before_holds,
+)
 from coordlib.api.consumers.projection_metrics import RunningProjections
-from coordlib.api.encoding.codec import key_range
+from coordlib.api.consumers.views import CHECKPOINTS_MAP
+from coordlib.api.encoding.codec import decode_key, decode_value, key_range
 from coordlib.api.feeds.positions import earliest, part_of
 from coordlib.api.recipes.prefixes import Items
 from coordlib.errors import CoordError, RevisionCompacted
@@ -39,7 +48,7 @@ from coordlib.node.loop import wall_ms
 from coordlib.operations.request import OpGen, Request, run
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["consumer_stats", "read_groups"]
+__all__ = ["consumer_stats", "read_groups", "read_projections"]
 
 SCRAPE_MS: Final = 2000
 """The time that all the queries of one scrape of the metrics may take together."""
@@ -82,42 +91,68 @@ def read_groups(shards: Sequence[Ask]) -> list[GroupProgress]:
     lags = _Lags(shards)
     groups = []
     for ask in shards:
-        items_by_group = _read_group_items(ask)
+        items_by_group, holds_by_group = _read_group_keys(ask)
         parked = _count_parked(ask)
         for name in sorted({*items_by_group, *parked}):
             items = items_by_group.get(name, {})
-            workers = sum(item.startswith(WORKER_PREFIX) for item in items)
+            holds = holds_by_group.get(name, [])
             has_claims = any(partition in items for partition in ALL_PARTITIONS)
-            if has_claims:
-                # The group is as far behind as its slowest partition. One that was never claimed has read nothing.
-                claims = (Claim.of(items.get(partition)) for partition in ALL_PARTITIONS)
-                position = earliest(claim.position for claim in claims)
-                groups.append(GroupProgress(name, workers, parked[name], lags.after(position)))
-            elif parked[name]:
-                groups.append(GroupProgress(name, workers, parked[name], Lag()))
+            if not has_claims and not parked[name]:
+                continue
+            # The group is as far behind as its slowest partition. One that was never claimed has read nothing.
+            position = earliest(Claim.of(items.get(partition)).position for partition in ALL_PARTITIONS)
+            group = GroupProgress(
+                name,
+                workers=sum(item.startswith(WORKER_PREFIX) for item in items),
+                parked=min(parked[name] + sum(bool(hold.error) for hold in holds), PARKED_COUNTED_MAX),
+                held=sum(hold.holds_stream and hold.status is not HoldStatus.DONE for hold in holds),
+                lag=lags.after(before_holds(position, holds)) if has_claims else Lag(),
+            )
+            groups.append(group)
     return groups
 
 
-def _read_group_items(ask: Ask) -> dict[str, Items]:
-    """
-    Return {group name: {item: value}} for one shard.
+def read_projections(shards: Sequence[Ask]) -> dict[str, Lag]:
+    """Return the lag of each projection that keeps its position in the cluster, by its name and "@" and its map."""
+    lags = _Lags(shards)
+    projections = {}
+    for ask in shards:
+        for key, value in _scan(ask, CHECKPOINTS_MAP.encode()):
+            match decode_value(value):
+                case [position, bool()]:  # the map also has other records
+                    projections[str(decode_key(key))] = lags.after(int(position))
+    return projections
 
-    Each key of the map consists of a group's name and an *item*, which names either a partition or a worker. The value
-    of a partition is its claim. Projections use the same map, so they are in the result too, but without any claims.
+
+def _read_group_keys(ask: Ask) -> tuple[dict[str, Items], dict[str, list[HeldEvent]]]:
     """
-    groups: dict[str, Items] = defaultdict(dict)
+    Return the items under `GroupKeys.claims` and the holds of each group on one shard, by the group's name.
+
+    Projections use the same map, so they are in the result too, but without any claims.
+    """
+    items: dict[str, Items] = defaultdict(dict)
+    holds: dict[str, list[HeldEvent]] = defaultdict(list)
+    for key, value in _scan(ask, b"coordlib.consumers"):
+        if found := split_key(key):
+            name, item = found
+            items[name][item] = value
+        elif found := split_key(key, HOLDS_SECTION):
+            name, item = found
+            holds[name].append(HeldEvent.of(item, value))
+    return items, holds
+
+
+def _scan(ask: Ask, map_name: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the encoded keys and values of a map."""
     start = b""
     has_more = True
     while has_more:
-        page = ScanPage(*ask(Maps.scan.encode(b"coordlib.consumers", start)))
+        page = ScanPage(*ask(Maps.scan.encode(map_name, start)))
         has_more = page.has_more
         # `flat` alternates between keys and values.
         for key, value in zip(page.flat[::2], page.flat[1::2], strict=True):
             start = key + b"\0"  # the smallest key after this one
-            if found := split_key(key):
-                name, item = found
-                groups[name][item] = value
-    return groups
+            yield key, value
 
 
 def _count_parked(ask: Ask) -> Counter[str]:

@@ -31,7 +31,7 @@ from coordlib.errors import NoQuorum, Overloaded, QuotaExceeded, RevisionCompact
 from coordlib.key_prefixes import prefix_of
 from coordlib.machine.commands import Guard, Part
 from coordlib.machine.locks import Locks
-from coordlib.machine.map_replies import ChangeRow, ScanPage
+from coordlib.machine.map_replies import ChangeRow, KeyReport, ScanPage
 from coordlib.machine.maps import VALUE_AT, Maps
 from coordlib.machine.transaction_replies import TxDecision, TxStatus
 from coordlib.machine.transactions import Transactions
@@ -73,13 +73,16 @@ class KeyPrefix:
 
     The map is named "coordlib.<kind>", and each key has the form "<length of the name>:<name>/<item>". These names are
     stored on disk, so they must not change.
+
+    Args:
+        section: A text that precedes each key, which gives the object a second range in the same map.
     """
 
-    def __init__(self, node: Node, kind: str, name: str) -> None:
+    def __init__(self, node: Node, kind: str, name: str, section: str = "") -> None:
         encode_name(name, kind)  # validates the name
         self.node = node
         self.map = f"coordlib.{kind}".encode()
-        self._prefix = prefix_of(plain_name(name))
+        self._prefix = section + prefix_of(plain_name(name))
         self.span = key_range(self._prefix)
 
     def place(self, item: str) -> tuple[bytes, bytes]:
@@ -93,6 +96,17 @@ class KeyPrefix:
     def has(self, item: str, value: bytes | None) -> Part:
         """Return a condition for `write_gen` that holds if `item` has `value`, or is absent and `value` is None."""
         return Maps.key_equals.part(*self.place(item), value)
+
+    def set(self, item: str, value: bytes | None) -> Part:
+        """Return a write for `commit_gen` that stores `value`, or deletes `item` if `value` is None."""
+        if value is None:
+            return Maps.delete_key.part(*self.place(item))
+        return Maps.put_key.part(*self.place(item), value)
+
+    def get_gen(self, item: str) -> OpGen[KeyReport]:
+        """Read one item."""
+        fields = yield from ask_gen(self.node, RequestKind.QUERY, Maps.get_versioned.encode(*self.place(item)))
+        return KeyReport.from_fields(fields)
 
     def read_gen(self) -> OpGen[tuple[int, Items]]:
         """Read all items under the prefix, and return them together with the log index at which they were read."""
@@ -125,12 +139,10 @@ class KeyPrefix:
 
         A None value deletes an item.
         """
-        writes = []
-        for item, value in changes.items():
-            if value is None:
-                writes.append(Maps.delete_key.part(*self.place(item)))
-            else:
-                writes.append(Maps.put_key.part(*self.place(item), value))
+        return self.commit_gen([self.set(item, value) for item, value in changes.items()], conditions)
+
+    def commit_gen(self, writes: Sequence[Part], conditions: Sequence[Part]) -> OpGen[bool]:
+        """Like `write_gen`, but take the results of `set`, which may belong to any prefixes of this node."""
         # An empty transaction id makes this a plain batch. Because `otherwise` is given, a failed condition commits the
         # batch with no writes instead of aborting it, so only a quota can cause an abort.
         body = Transactions.decide.encode(b"", conditions=conditions, writes=writes, otherwise=())

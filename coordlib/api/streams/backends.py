@@ -182,7 +182,9 @@ class ReplicatedStreams:
         )
         kind = RequestKind.LOCAL_QUERY if revision else RequestKind.QUERY
         deadline_ms = self._node.clock() + self._node.request_timeout_ms
-        reply = yield Request(kind, body, deadline_ms, sequence=revision)
+        # Name the shard, because a consumer group reads streams in operations that run on a shard of its own.
+        to = self._shard_index if self._node.shard_count > 1 else None
+        reply = yield Request(kind, body, deadline_ms, sequence=revision, to=to)
         page = StreamPage(*commands.decode_reply(reply))
         index = self._shard_index
         events = [unpack(event, index) for event in page.events]

@@ -5,21 +5,15 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 import coordlib
 from coordlib.api.consumers import runner
-from coordlib.api.consumers.group_worker import GroupWorker
 from coordlib.testing import Simulation
 from tests.support.accounts import Account
-
-
-def pay(cluster: coordlib.Cluster, *orders: int) -> int:
-    """Append a "Paid" event to the stream of each order, and return the highest position."""
-    return max(cluster.stream(f"order-{order}").append(("Paid", {})).position for order in orders)
+from tests.support.consumer_groups import ManualWorker, pay
 
 
 def park(cluster: coordlib.Cluster) -> int:
@@ -30,48 +24,13 @@ def park(cluster: coordlib.Cluster) -> int:
     return position
 
 
-class ManualWorker:
-    """
-    A consumer group worker that the test drives step by step.
-
-    The position of each event that the worker has processed is recorded in `handled`.
-    """
-
-    def __init__(
-        self, cluster: coordlib.Cluster, name: str, call: Callable[[Any], object] = id, **options: Any
-    ) -> None:
-        def handle(event: coordlib.Event) -> None:
-            call(event)
-            self.handled.append(event.position)
-
-        self.handled: list[int] = []
-        self.group = cluster.consumer_group("mails", {"Paid": handle}, **options)
-        self.worker = GroupWorker(self.group._spec, name, self.group._warn)
-        self.run = self.group._node.run
-
-    def share(self) -> list[str]:
-        """Rebalance the partitions once, and return those that this worker now owns."""
-        return self.run(self.worker._rebalance_gen())
-
-    def until(self, is_done: Callable[[], object]) -> None:
-        for _ in range(30):
-            self.run(self.worker.round_gen())
-            if is_done():
-                return
-        pytest.fail("the worker makes no progress")
-
-    def lose_ephemeral_key(self) -> None:
-        """Simulate an expired session by deleting the worker's membership key without notifying the worker."""
-        self.run(self.group._spec.claims.write_gen({self.worker._name: None}))
-
-
 @pytest.mark.threads_only("the test steps a worker manually")
 def test_workers_divide_the_streams_between_them(cluster: coordlib.Cluster, base: int) -> None:
     one, other = ManualWorker(cluster, "one"), ManualWorker(cluster, "other")
     # Streams are grouped into partitions. A worker can take a partition only after its owner has given it up.
     assert [len(worker.share()) for worker in (one, other, one, other)] == [32, 0, 16, 16]
     pay(cluster, *range(20), *range(20))
-    one.until(lambda: max(one.worker._done_up_to.values()) == base + 40 and one.handled)
+    one.until(lambda: any(each.is_done(base + 40) for each in one.worker._claims.progress.values()) and one.handled)
     assert one.group.lag() == base + 40
     other.until(lambda: one.group.lag() == 0)
     assert sorted(one.handled + other.handled) == list(range(base + 1, base + 41))

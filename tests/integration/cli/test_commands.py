@@ -68,7 +68,7 @@ def test_the_help_lists_every_command_and_the_common_ones_first(capsys: pytest.C
         assert f"usage: coordlib {command}" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("group", ["", "ids", "keys", "locks", "maps", "members", "streams", "tx"])
+@pytest.mark.parametrize("group", ["", "consumers", "ids", "keys", "locks", "maps", "members", "streams", "tx"])
 def test_a_group_without_a_command_lists_its_commands(capsys: pytest.CaptureFixture[str], group: str) -> None:
     with pytest.raises(SystemExit, match="0"):
         main([*group.split(), "--help"])

@@ -53,6 +53,7 @@ SERIES = [
     ("coordlib_transactions_heuristic{}", "0", "1", "BranchEndedByHand"),
     ('coordlib_consumer_stuck{kind="projection",name="sales"}', "_", "1", "ConsumerStuck"),
     ('coordlib_consumer_group_parked_events{group="mails"}', "0", "3000", "EventsParked"),
+    ('coordlib_consumer_group_held_streams{group="mails"}', "0", "1", "StreamsHeld"),
     ('coordlib_consumer_group_lag_seconds{group="mails"}', "2", "0+60", "ConsumerGroupBehind"),
     ('coordlib_projection_lag_seconds{projection="sales"}', "2", "0+60", "ProjectionBehind"),
     ('coordlib_etcd_healthy{server="e"}', "1", "0", "EtcdDown"),

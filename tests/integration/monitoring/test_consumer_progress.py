@@ -57,6 +57,15 @@ def test_parked_events_are_a_problem_that_leads_to_their_errors(
     assert cli(command.removeprefix("coordlib ")).count("no such address") == 3
 
 
+def test_a_held_stream_is_a_problem_and_counts_as_lag(cluster: coordlib.Cluster, site: Site) -> None:
+    cluster.stream("order-1").append([("Paid", {})] * 3)
+    with cluster.consumer_group("mails", {"Paid": fail}, retry_delay=0.001) as group:
+        until(group.parked)
+    expected = {"held_streams": 1, "parked_events": 1, "lag_events": 3}
+    assert {name: site.metrics()[f"consumer_group_{name} mails"] for name in expected} == expected
+    assert "1 held stream" in about_consumers(site)[0]
+
+
 def test_events_that_are_no_longer_kept_do_not_count_as_lag(cluster: coordlib.Cluster, site: Site) -> None:
     park(cluster, "mails", 1)
     cluster.admin.keep_events(count=2)

@@ -1,0 +1,281 @@
+"""Tests of what a consumer group does by default with an event that it cannot handle."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+
+import coordlib
+from coordlib.api.consumers import held_streams, parked_events
+from coordlib.api.consumers.group_state import partition_of
+from tests.support.consumer_groups import ManualWorker, pay
+from tests.support.locks import run_simulated
+
+stepped = pytest.mark.threads_only("the test steps a worker manually")
+
+NEIGHBOUR, SECOND_NEIGHBOUR, *_ = (
+    order for order in range(2, 500) if partition_of(f"order-{order}") == partition_of("order-1")
+)
+"""Orders whose streams are in the same partition as that of order 1."""
+
+
+class Killed(BaseException):
+    pass
+
+
+def failing_at(positions):
+    def call(event):
+        if event.position in positions:
+            raise OSError("down")
+
+    return call
+
+
+def hold_first_of(cluster, base, *orders):
+    """Return a worker that holds the first order's stream, and the set of the positions at which it fails."""
+    bad = {base + 1}
+    worker = ManualWorker(cluster, "one", failing_at(bad), after=base, retry_delay=0)
+    pay(cluster, *orders)
+    worker.until(worker.group.parked)
+    return worker, bad
+
+
+@stepped
+def test_a_failing_event_holds_back_only_its_stream_until_it_succeeds(cluster, base):
+    worker, bad = hold_first_of(cluster, base, 1, 1, NEIGHBOUR)
+    cluster.stream("order-1").append([("Paid", {})] * 200)
+    last = pay(cluster, NEIGHBOUR)
+    worker.until(lambda: last in worker.handled)
+    group = worker.group
+    assert worker.handled == [base + 3, last]
+    assert group.parked() == [(base + 1, "order-1", "Paid", "OSError('down')")]
+    assert (group.position(), group.lag(), group.wait(base + 1, timeout=0)) == (base, 204, False)
+    assert isinstance(worker.worker.failure, OSError)
+
+    bad.clear()
+    worker.until(lambda: group.lag() == 0)
+    assert worker.handled[2:] == [base + 1, base + 2, *range(base + 4, last)]
+    assert (group.parked(), worker.worker.failure) == ([], None)
+
+
+@stepped
+@pytest.mark.parametrize("action", ["replay", "discard"])
+def test_a_held_stream_continues_after_its_first_event_is_dealt_with(cluster, base, action):
+    worker, _bad = hold_first_of(cluster, base, 1, 1, 1)
+    replayed = []
+    repaired = cluster.consumer_group("mails", {"Paid": lambda event: replayed.append(event.position)}, after=base)
+    with pytest.raises(coordlib.KeyMissing):
+        repaired.replay(base + 2)
+    getattr(repaired, action)(base + 1)
+    assert (repaired.parked(), repaired.position()) == ([], base + 1)
+    worker.until(lambda: repaired.lag() == 0)
+    assert (replayed, worker.handled) == ([base + 1] if action == "replay" else [], [base + 2, base + 3])
+
+
+@stepped
+def test_a_stream_waits_for_a_replay_that_is_still_running(cluster, base):
+    worker, bad = hold_first_of(cluster, base, 1, 1)
+    has_begun, may_return = threading.Event(), threading.Event()
+
+    def slow(event):
+        has_begun.set()
+        may_return.wait(60)
+
+    with ThreadPoolExecutor() as pool:
+        replay = pool.submit(cluster.consumer_group("mails", {"Paid": slow}).replay, base + 1)
+        assert has_begun.wait(60)
+        bad.clear()
+        other = pay(cluster, NEIGHBOUR)
+        worker.until(lambda: other in worker.handled)
+        may_return.set()
+        replay.result()
+    worker.until(lambda: worker.group.lag() == 0)
+    assert worker.handled == [other, base + 2]
+
+
+@stepped
+def test_a_failed_replay_leaves_the_stream_held(cluster, base):
+    worker, bad = hold_first_of(cluster, base, 1, 1)
+    with pytest.raises(OSError, match="down"):
+        worker.group.replay(base + 1)
+    assert [parked.position for parked in worker.group.parked()] == [base + 1]
+    bad.clear()
+    worker.until(lambda: worker.handled == [base + 1, base + 2])
+
+
+@stepped
+def test_the_next_owner_of_a_partition_keeps_its_streams_held(cluster, base):
+    worker, bad = hold_first_of(cluster, base, 1, 1)
+    worker.lose_ephemeral_key()
+    successor = ManualWorker(cluster, "two", failing_at(bad), after=base, retry_delay=0)
+    last = pay(cluster, 1, NEIGHBOUR)
+    successor.until(lambda: successor.handled == [last])
+    bad.clear()
+    successor.until(lambda: successor.handled == [last, base + 1, base + 2, base + 3])
+
+
+@stepped
+def test_a_stream_whose_held_events_are_dropped_stops_until_the_loss_is_discarded(cluster, base):
+    worker, bad = hold_first_of(cluster, base, 1)
+    group = worker.group
+    cluster.stream("order-1").append([("Paid", {})] * 300)
+    passed = pay(cluster, NEIGHBOUR)
+    worker.until(lambda: worker.handled == [passed])
+    cluster.admin.keep_events(count=3)
+    kept = pay(cluster, 1, NEIGHBOUR)
+    bad.clear()
+    worker.until(lambda: isinstance(worker.worker.failure, coordlib.RevisionCompacted) and kept in worker.handled)
+    (lost,) = group.parked()
+    assert "before version 302 are no longer kept" in lost.error
+    with pytest.raises(coordlib.RevisionCompacted):
+        group.replay(lost.position)
+    assert worker.handled == [passed, kept]
+
+    group.discard(lost.position)
+    worker.until(lambda: group.lag() == 0)
+    assert worker.handled == [passed, kept, kept - 1]
+
+
+@stepped
+def test_deleting_a_held_stream_ends_its_hold(cluster, base):
+    worker, _bad = hold_first_of(cluster, base, 1, 1)
+    cluster.stream("order-1").delete()
+    worker.until(lambda: worker.group.lag() == 0)
+    assert (worker.handled, worker.group.parked()) == ([], [])
+
+
+@stepped
+def test_an_event_that_kills_its_workers_lets_the_other_streams_continue(cluster, base):
+    def handle(event):
+        if event.position == base + 1:
+            raise Killed
+
+    pay(cluster, 1, 1, NEIGHBOUR)
+    for name in ("page", "alone"):
+        worker = ManualWorker(cluster, name, handle, after=base)
+        with pytest.raises(Killed):
+            worker.until(lambda: False)
+        worker.lose_ephemeral_key()
+    survivor = ManualWorker(cluster, "survivor", handle, after=base)
+    survivor.until(lambda: survivor.handled == [base + 3])
+    assert ["died" in parked.error for parked in survivor.group.parked()] == [True]
+
+    survivor.run(parked_events.retry_gen(survivor.group._keys, base + 1))
+    with pytest.raises(Killed):
+        survivor.until(lambda: False)
+    survivor.lose_ephemeral_key()
+    last = ManualWorker(cluster, "last", handle, after=base)
+    pay(cluster, NEIGHBOUR)
+    last.until(lambda: last.handled == [base + 4])
+
+
+@stepped
+def test_a_partition_with_too_many_holds_waits_for_its_next_failing_event(cluster, base, monkeypatch):
+    monkeypatch.setattr(held_streams, "HOLDS_MAX", 1)
+    worker, bad = hold_first_of(cluster, base, 1)
+    failures = []
+    bad.add(pay(cluster, NEIGHBOUR))
+    pay(cluster, SECOND_NEIGHBOUR)
+    worker.worker._warn = lambda text, error: failures.append(text)
+    worker.until(lambda: len(failures) > held_streams.ATTEMPTS_IN_PLACE)
+    assert (worker.handled, len(worker.group.parked())) == ([], 1)
+    bad.clear()
+    worker.until(lambda: sorted(worker.handled) == [base + 1, base + 2, base + 3])
+
+
+@stepped
+def test_an_event_that_was_given_up_stays_parked_and_holds_nothing(cluster, base):
+    position = pay(cluster, 1)
+    with cluster.consumer_group("mails", {"Paid": lambda event: 1 / 0}, after=base, attempts=1) as limited:
+        assert limited.wait(position)
+    worker = ManualWorker(cluster, "one", retry_delay=0)
+    worker.until(lambda: worker.group.wait(pay(cluster, 1) - 1, timeout=0) and worker.handled)
+    assert position not in worker.handled
+    assert [parked.position for parked in worker.group.parked()] == [position]
+
+
+async def test_an_async_group_holds_a_stream_and_can_replay_it(cluster, base):
+    failed_often, handled, failures = asyncio.Event(), [], []
+
+    async def handle(event):
+        if event.version == 1:
+            failures.append(event)
+            if len(failures) > held_streams.ATTEMPTS_IN_PLACE:
+                failed_often.set()
+            raise OSError("down")
+        handled.append(event.version)
+
+    async def repaired(event):
+        handled.append(event.version)
+
+    last = await cluster.stream("order-1").append([("Paid", {})] * 2)
+    async with cluster.consumer_group("mails", {"Paid": handle}, after=base, retry_delay=0.0005) as group:
+        await failed_often.wait()
+        await cluster.consumer_group("mails", {"Paid": repaired}).replay(base + 1)
+        assert await group.wait(last.position)
+    assert handled == [1, 2]
+
+
+def test_every_event_is_handled_in_order_after_a_long_outage():
+    sent = defaultdict(list)
+
+    def main(cluster):
+        end = time.monotonic() + 300
+
+        def send(event):
+            if time.monotonic() < end:
+                raise ConnectionRefusedError
+            sent[event.stream].append(event.version)
+
+        with cluster.consumer_group("mails", {"Paid": send}) as group:
+            assert group.wait(pay(cluster, *[1, 2, NEIGHBOUR] * 3), timeout=350)
+
+    run_simulated(main)
+    assert list(sent.values()) == [[1, 2, 3]] * 3
+
+
+@pytest.mark.parametrize("attempts", [None, 1])
+def test_an_event_is_set_aside_although_the_memory_is_full(monkeypatch, attempts):
+    monkeypatch.setattr("coordlib.node.member.memory.ROOM_BYTES_MIN", 100_000)
+    monkeypatch.setattr("coordlib.system.cgroups.memory_limit_bytes", lambda: 1 << 20)
+    with coordlib.local() as cluster:
+        pay(cluster, 1, NEIGHBOUR)
+        for size in (10_000, 200, 0):
+            with suppress(coordlib.QuotaExceeded):
+                for number in range(100):
+                    cluster.map("cache")[f"{size}-{number}"] = bytes(size)
+        with pytest.raises(coordlib.QuotaExceeded):
+            cluster.map("cache")["more"] = bytes(10)
+        bad = {1}
+        worker = ManualWorker(cluster, "one", failing_at(bad), attempts=attempts, retry_delay=0)
+        worker.until(lambda: worker.handled == [2])
+        assert worker.group.parked() == [(1, "order-1", "Paid", "OSError('down')")]
+        bad.clear()
+        worker.group.replay(1)
+        assert (worker.handled, worker.group.parked()) == ([2, 1], [])
+
+
+def test_streams_are_held_and_resumed_on_every_shard():
+    handled, is_down = defaultdict(list), [True]
+
+    def handle(event):
+        if is_down and event.version == 2:
+            raise OSError("down")
+        handled[event.stream].append(event.version)
+
+    with coordlib.local(shards=3) as cluster:
+        for tag in "abcdef":
+            cluster.stream(f"order-{{{tag}}}").append([("Paid", {})] * 3)
+        worker = ManualWorker(cluster, "one", handle, retry_delay=0)
+        worker.until(lambda: len(worker.group.parked()) == 6)
+        assert list(handled.values()) == [[1]] * 6
+        assert worker.group.lag() >= 12
+        is_down.clear()
+        worker.until(lambda: worker.group.lag() == 0)
+    assert list(handled.values()) == [[1, 2, 3]] * 6
