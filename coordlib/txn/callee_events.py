@@ -13,8 +13,8 @@ transaction commits only if all of these hold:
 
 1. No party has read a stream after another's append to it had returned, unless the reader is a call in
    `independent_calls()`. `stale_reads` checks the same for a callee's reads of its caller's appends.
-2. If a party has both read a stream and appended to it, its events come before those of all others, so that they get
-   the versions that it has assumed. An append with `expected=` counts as a read.
+2. No append with `expected=`, such as that of an aggregate, follows another party's events in its stream, because it
+   would not get the versions that it has assumed.
 3. No two parties have appended to a stream with the same `id=`.
 
 This module does no I/O.
@@ -28,7 +28,7 @@ from bisect import bisect
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from coordlib.machine.commands import Part
 from coordlib.machine.stream_events import EventFields, id_of
@@ -48,17 +48,15 @@ class EventsClash(Exception):
 
 class BufferedStreams(NamedTuple):
     """
-    What a callee's handler has done with streams. The terms are those of `api.buffer.write_buffer`.
+    What a callee has done with streams so far. The terms are those of `api.buffer.write_buffer`.
 
     Attributes:
         writes: Its appends and their receipts, by subject.
-        answers: What it has read of those subjects.
-        conditions: The conditions of all its reads of streams.
+        conditions: The condition of its first read of each subject.
     """
 
     writes: Mapping[Part, Part] = {}
-    answers: Mapping[Part, list[Any]] = {}
-    conditions: Sequence[Part] = ()
+    conditions: Mapping[Part, Part] = {}
 
 
 @dataclass(slots=True)
@@ -101,8 +99,8 @@ class EventHistory:
         self._clock = itertools.count(1)
         self._calls: dict[RemoteParticipant, list[_Call]] = {}
         self._served_at: list[int] = []  # when each call to this process has ended
-        self._own_conditions: dict[Part, None] = {}  # those of all these calls, as an ordered set
         self._appended_at: dict[tuple[bytes, bytes], int] = {}  # by stream and id of the append's first event
+        self._versioned: dict[tuple[bytes, bytes], None] = {}  # the appends with `expected=`, named in the same way
         self._read_at: dict[bytes, int] = {}  # this process's latest read of each stream
         self._callee_reads: list[_CalleeReads] = []
 
@@ -116,7 +114,9 @@ class EventHistory:
     def now(self) -> int:
         return next(self._clock)
 
-    def note_append(self, stream: bytes, first_id: bytes) -> None:
+    def note_append(self, stream: bytes, first_id: bytes, *, expects_version: bool) -> None:
+        if expects_version:
+            self._versioned[stream, first_id] = None
         if self._calls or self._served_at:  # until then, every append has the time 0
             self._appended_at[stream, first_id] = self.now()
 
@@ -140,7 +140,6 @@ class EventHistory:
     def note_served(self, own: BufferedStreams) -> None:
         """Record the end of a call to this process, whose buffer has continued from the previous value of `own`."""
         self.own = own
-        self._own_conditions.update(dict.fromkeys(own.conditions))
         self._served_at.append(self.now())
 
     # -- merging, once all callees have voted
@@ -151,15 +150,12 @@ class EventHistory:
 
     def merge_for_decision(self, writes: Sequence[Part], conditions: Sequence[Part]) -> tuple[list[Part], list[Part]]:
         """
-        Return the initiator's `writes` merged with its callees' events, and its `conditions` followed by theirs.
+        Return the initiator's `writes` merged with its callees' events, and its `conditions` together with theirs.
 
         Raises:
             EventsClash: The merge would break the invariant.
         """
-        steps = self._merge(writes, conditions)
-        known = set(conditions)
-        added = [condition for condition in self._callee_conditions() if condition not in known]
-        return [write for step in steps for write in step.writes], [*conditions, *added]
+        return [write for step in self._merge(writes) for write in step.writes], self._all_conditions(conditions)
 
     def merge_for_vote(self) -> VotedEvents | None:
         """
@@ -171,25 +167,30 @@ class EventHistory:
         if not self.own.writes and self.appending_callee() is None:
             return None
         # The reads of a callee that appends nothing are not validated, whether they concern maps or streams.
-        conditions = list(self._own_conditions) if self.own.writes else []
+        conditions = self.own.conditions.values() if self.own.writes else ()
         batches: list[list[Part]] = [[] for _ in self._served_at]
         index = 0
-        for step in self._merge(self.own.writes.values(), conditions):
+        for step in self._merge(self.own.writes.values()):
             while index < len(batches) - 1 and step.began_at > self._served_at[index]:
                 index += 1
             batches[index] += step.writes
-        return VotedEvents(batches, list(dict.fromkeys([*conditions, *self._callee_conditions()])))
+        return VotedEvents(batches, self._all_conditions(conditions), self._all_versioned())
 
-    def _callee_conditions(self) -> Iterable[Part]:
-        votes = [callee.events for callee in self._calls if callee.events is not None]
-        return dict.fromkeys(condition for events in votes for condition in events.conditions)
+    def _votes(self) -> list[VotedEvents]:
+        return [callee.events for callee in self._calls if callee.events is not None]
 
-    def _merge(self, own_writes: Iterable[Part], own_conditions: Sequence[Part]) -> list[_Step]:
+    def _all_conditions(self, own: Iterable[Part]) -> list[Part]:
+        return list(dict.fromkeys(itertools.chain(own, *(vote.conditions for vote in self._votes()))))
+
+    def _all_versioned(self) -> list[tuple[bytes, bytes]]:
+        return list(itertools.chain(self._versioned, *(vote.versioned for vote in self._votes())))
+
+    def _merge(self, own_writes: Iterable[Part]) -> list[_Step]:
         callee_steps = list(self._callee_steps())
         steps = sorted([*self._own_steps(own_writes), *callee_steps], key=attrgetter("began_at"))
         self._check_reads(callee_steps)
-        _check_versions(steps, own_conditions)
         _check_ids(steps)
+        _check_versions(steps, set(self._all_versioned()))
         return steps
 
     def _callee_steps(self) -> Iterator[_Step]:
@@ -231,7 +232,7 @@ class EventHistory:
     def _check_reads(self, callee_steps: Sequence[_Step]) -> None:
         """Check rule 1."""
         for step in callee_steps:
-            for stream in _streams_in(step.writes):
+            for stream, _events in _appends_in(step.writes):
                 if self._read_at.get(stream, 0) > step.ended_at:
                     raise EventsClash(
                         f"{_label(step.party)} has appended to {_describe(stream)}, and its caller has then read that "
@@ -250,23 +251,19 @@ class EventHistory:
                     )
 
 
-def _check_versions(steps: Sequence[_Step], own_conditions: Sequence[Part]) -> None:
+def _check_versions(steps: Sequence[_Step], versioned: Collection[tuple[bytes, bytes]]) -> None:
     """Check rule 2."""
-    streams_read = {
-        party: _streams_read(own_conditions if party is None or party.events is None else party.events.conditions)
-        for party in {step.party for step in steps}
-    }
     writers: dict[bytes, dict[RemoteParticipant | None, None]] = {}  # an ordered set for each stream
     for step in steps:
-        for stream in _streams_in(step.writes):
+        for stream, events in _appends_in(step.writes):
             parties = writers.setdefault(stream, {})
             parties[step.party] = None
-            if len(parties) > 1 and stream in streams_read[step.party]:
+            if len(parties) > 1 and any((stream, id_of(event)) in versioned for event in events):
                 other = next(party for party in parties if party is not step.party)
                 raise EventsClash(
-                    f"{_label(step.party)} has read {_describe(stream)} or expected a version of it, but its events "
-                    f"would follow those of {_label(other)}, which it has not seen. {_UNSEEN}, so make all appends to "
-                    "that stream in one place, or append without reading it and without expected="
+                    f"{_label(step.party)} has appended to {_describe(stream)} with expected= or through an aggregate, "
+                    f"but could not see the events that {_label(other)} has appended before. {_UNSEEN}, so make all "
+                    "appends to that stream in one place"
                 )
 
 
@@ -284,12 +281,9 @@ def _check_ids(steps: Sequence[_Step]) -> None:
                     )
 
 
-def _streams_in(writes: Iterable[Part]) -> list[bytes]:
-    return [write[1] for write in writes if write[0] == Streams.append_events.number]
-
-
-def _streams_read(conditions: Iterable[Part]) -> set[bytes]:
-    return {condition[1] for condition in conditions if condition[0] == Streams.is_at.number}
+def _appends_in(writes: Iterable[Part]) -> list[tuple[bytes, Sequence[EventFields]]]:
+    """Return the stream and the events of each of the `writes` that appends."""
+    return [(write[1], write[2]) for write in writes if write[0] == Streams.append_events.number]
 
 
 def _label(party: RemoteParticipant | None) -> str:

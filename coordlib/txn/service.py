@@ -150,6 +150,7 @@ class VotedEvents(NamedTuple):
 
     batches: Sequence[Sequence[Part]]  # the writes to streams, with one list for each call that the service has served
     conditions: Sequence[Part]  # those that must hold for the streams that they have read
+    versioned: Sequence[tuple[bytes, bytes]]  # the stream and the first event's id of each append with `expected=`
 
 
 class ServiceReply(NamedTuple):
@@ -253,12 +254,13 @@ def decode_service_reply(body: bytes) -> ServiceReply:
 
 def _decode_events(fields: Any) -> VotedEvents:
     """Validate the events of a vote, which must not make the decision change anything but streams."""
-    ((batches, conditions),) = checked_rows([fields], list, list)
+    ((batches, conditions, versioned),) = checked_rows([fields], list, list, list)
     if not all(type(batch) is list for batch in batches):
         raise RemoteProtocolError("malformed reply of a service")
     return VotedEvents(
         [[_decode_stream_write(write) for write in batch] for batch in batches],
         [_decode_stream_condition(condition) for condition in conditions],
+        [(stream, first_id) for stream, first_id in checked_rows(versioned, bytes, bytes)],
     )
 
 

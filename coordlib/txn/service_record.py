@@ -16,6 +16,8 @@ from typing import Any, Final
 from coordlib.errors import UsageError, invariant
 from coordlib.operations.backoff import backoff
 from coordlib.txn.branches import Branch, Recoverable
+from coordlib.txn.callee_events import BufferedStreams
+from coordlib.txn.exports import LISTENERS, Listener
 from coordlib.txn.gtid import BranchName
 from coordlib.txn.locks import ServiceLocks
 from coordlib.txn.participants import (
@@ -133,6 +135,20 @@ class ServiceBranch(Work):
         elif now < self.expires_ms + ASK_AFTER_MS:
             pause_ms = 0  # keep asking, because the log's clock may reach the deadline a little later than ours
         self.next_question_ms = now + pause_ms
+
+    def keep_events(self, streams: BufferedStreams, session: int) -> None:
+        """
+        Record what the handler has done with streams, at the end of each call. The vote then brings its events.
+
+        `session` is this process's session. It is only used if there are events.
+        """
+        had_events = bool(self.events.own.writes)
+        self.events.note_served(streams)
+        if streams.writes and not had_events:
+            try:
+                self.enlist(Listener(self.name_branch(LISTENERS.tag), session, has_events=True))
+            except UsageError as error:
+                self.refuse(f"{error}, and its events count as one")
 
     # -- adding database branches
 

@@ -156,3 +156,39 @@ def test_the_hooks_of_a_caller_and_a_callee_can_wait_for_the_event(has_rows: boo
         voter = sim.start("callee", callee)
         sim.run_until(lambda: len(seen) == 2, seconds=4 if has_rows else 1)
     assert seen == [["row"] if has_rows else []] * 2
+
+
+def test_a_transaction_aborts_soon_if_its_callee_dies_before_its_events_are_fetched() -> None:
+    stock = Store("stock")
+    headers: list[str] = []
+    votes: list[str] = []
+
+    def callee(cluster: coordlib.Cluster) -> None:
+        with cluster.join_transaction(headers[0], "call") as tx:
+            tx.enlist(cluster.resource(stock)).append("row")
+            cluster.stream("order-1").append(("Reserved", {}))
+        votes.append(tx.vote)
+        time.sleep(1000)
+
+    def caller(cluster: coordlib.Cluster) -> tuple[str, int]:
+        cluster.resource(stock)
+        error = ""
+        try:
+            with cluster.transaction(timeout=60), cluster.export_transaction("call") as call:
+                headers.append(call.header)
+                while not votes:
+                    time.sleep(0.1)
+                call.receive(votes[0])
+        except coordlib.TransactionAborted as aborted:
+            error = str(aborted)
+        return error, cluster.stream("order-1").version()
+
+    with Simulation(members=1) as sim:
+        order = sim.start("caller", caller)
+        sim.run_until(lambda: bool(headers), seconds=5)
+        sim.start("callee", callee)
+        sim.run_until(lambda: bool(votes), seconds=5)
+        sim.kill("callee")
+        sim.run_until(lambda: order.is_done and not stock.held, seconds=30)
+    error, version = order.result
+    assert ("could not be fetched" in error, version, len(stock.rows)) == (True, 0, 0)

@@ -62,7 +62,8 @@ class RemoteBranch(StoreBranch):
 class Shop:
     """Two applications, each with its own database. One calls the other, over HTTP or through `cluster.service`."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_events: bool = False) -> None:
+        self.has_events = has_events
         self.orders, self.stock = RemoteDatabase("orders"), RemoteDatabase("stock")
 
     def serve(self, cluster: coordlib.Cluster) -> None:
@@ -73,6 +74,8 @@ class Shop:
         while True:
             with cluster.join_transaction(self.headers.get(), "reserve") as tx:
                 self.stock.insert(cluster)
+                if self.has_events:
+                    cluster.stream("stock").append(("Reserved", {}))
             self.votes.put(tx.vote)
 
     def order_over_http(self, cluster: coordlib.Cluster, *, lock_inside: bool = False) -> None:
@@ -139,6 +142,11 @@ def test_a_transaction_over_http_takes_13_round_trips() -> None:
     shop = Shop()
     assert shop.cost_of(shop.order_over_http) == Cost(13, 1)
     assert shop.orders.rows == shop.stock.rows == ["row", "row"]
+
+
+def test_a_callees_event_is_fetched_while_the_caller_prepares() -> None:
+    shop = Shop(has_events=True)
+    assert shop.cost_of(shop.order_over_http) == Cost(13, 1)
 
 
 def test_a_transaction_through_a_service_takes_14_round_trips() -> None:

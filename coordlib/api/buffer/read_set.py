@@ -128,8 +128,8 @@ class ReadSet:
         _number, name, key = subject
         return (name, key) in self._keys or key in self._spans.get(name, ())
 
-    def stream_conditions(self) -> list[Part]:
-        return [condition for question, condition in self._questions.items() if is_about_stream(question)]
+    def stream_conditions(self) -> dict[Part, Part]:
+        return {question: condition for question, condition in self._questions.items() if is_about_stream(question)}
 
     def conditions(self) -> dict[Part, Part]:
         """Map each read to the check that confirms that its result has not changed."""

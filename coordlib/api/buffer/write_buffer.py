@@ -89,8 +89,8 @@ class WriteBuffer:
         work: The transaction. By default, the buffer belongs to none, and never times out.
         ticket: The call's place in the queues of conflicting transactions (see `retry_queue`), if the transaction is
             an attempt to run a `@transactional` function.
-        refuse_change: Marks the buffer as a callee's, which may only append events, and continues from the streams of
-            the callee's earlier calls. It takes a description of any other write, and returns the error to raise.
+        refuse_change: Marks the buffer as a callee's, which may only append events. It takes a description of any
+            other write, and returns the error to raise.
 
     Attributes:
         shard: The node of the shard that the transaction is bound to by its first read or write.
@@ -123,6 +123,7 @@ class WriteBuffer:
         self._subject_of_conflict: Part | None = None
         self._node = node
         self._refuse_change = refuse_change
+        self._earlier = self._work.events.own  # in a hosted service, what its earlier calls have done with streams
         self._process = fork.process()
         self._mutex = threading.RLock()
 
@@ -146,14 +147,9 @@ class WriteBuffer:
 
         # What the commit will apply.
         self._writes = WriteSet()
-        self._non_map_writes: dict[Part, Part] = {}  # see `write`
+        self._non_map_writes: dict[Part, Part] = dict(self._earlier.writes)  # see `write`
         # An ordered set of (lock, fencing token). The commit fails unless each lock is still held with that token.
         self._guards: dict[tuple[bytes, int], None] = {}
-
-        if refuse_change is not None:
-            earlier = self.event_history.own
-            self._non_map_writes.update(earlier.writes)
-            self._answers.update(earlier.answers)  # so that the earlier events keep their versions
 
     @property
     def event_history(self) -> EventHistory:
@@ -318,8 +314,11 @@ class WriteBuffer:
         self._check_usable()
         if question not in self._answers:
             results = yield from self._advance_snapshot_gen(question, [question])
+            check = condition(*results)
+            if question in self._earlier.writes and self._earlier.conditions.get(question, check) != check:
+                raise self.conflict_over(question)  # the events of an earlier call would now get other versions
             self._answers[question] = results
-            self._reads.add_question(question, condition(*results))
+            self._reads.add_question(question, check)
         elif self._snapshot_predates_lock:
             yield from self._advance_snapshot_gen()
         return self._answers[question]
@@ -721,11 +720,10 @@ class WriteBuffer:
         return subjects[condition] if condition in subjects else subject_of_stream_condition(condition)
 
     def buffered_streams(self) -> BufferedStreams:
-        """Return what a callee has done with streams. The buffer must be closed."""
+        """Return what a callee has done with streams, in this call and earlier ones. The buffer must be closed."""
         with self.mutex:  # another thread may still be receiving the reply to a read
-            writes = self._non_map_writes.copy()
-            answers = {subject: self._answers[subject] for subject in writes if subject in self._answers}
-            return BufferedStreams(writes, answers, self._reads.stream_conditions())
+            conditions = {**self._reads.stream_conditions(), **self._earlier.conditions}
+            return BufferedStreams(self._non_map_writes.copy(), conditions)
 
     def change(self, *, has_branches: bool) -> StateChange:
         """

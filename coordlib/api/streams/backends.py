@@ -353,7 +353,7 @@ class TransactionStreams(ReplicatedStreams):
             last_version = base_version + len(buffered) + len(events)
             # The buffer keeps one write per stream, under the query that reads the stream, so extend that write.
             self.buffer.write(version_query(name), Streams.append_events.part(name, [*buffered, *events]), guard)
-            self.buffer.event_history.note_append(name, append_id)
+            self.buffer.event_history.note_append(name, append_id, expects_version=expected != ANY)
             if has_id:
                 store_receipt = Streams.remember.part(name, append_id, digest, last_id)
                 self.buffer.write(Streams.receipt.part(name, append_id), store_receipt)

@@ -132,17 +132,6 @@ class _Callee:
         self.scope.loop = loop
         self._node.component(Coordinator).stalls.watch(loop, self._branch, self._locks)
 
-    def _keep_events(self, session: int) -> None:
-        """Move what the closed buffer has done with streams to the branch, whose vote then announces any events."""
-        branch = self._branch
-        had_events = bool(branch.events.own.writes)
-        branch.events.note_served(self.scope.buffer.buffered_streams())
-        if branch.events.own.writes and not had_events:
-            try:
-                branch.enlist(Listener(branch.name_branch(LISTENERS.tag), session, has_events=True))
-            except UsageError as error:
-                branch.refuse(f"{error}, and its events count as one")
-
     def _run_hooks_at_outcome(self) -> None:
         """Arrange for the hooks to be called when the outcome arrives."""
         waiting_hooks = self._branch.on_outcome
@@ -187,7 +176,7 @@ class ServiceCallee(_Callee):
         session = 0
         if self.scope.buffer.has_writes:
             session = yield from self._node.component(Coordinator).gtids.session_gen()
-        self._keep_events(session)
+        self._branch.keep_events(self.scope.buffer.buffered_streams(), session)
         # This thread may serve another transaction next, and SQLAlchemy's `scoped_session` would then reuse the same
         # ORM session. So make the sessions forget this call's objects.
         yield from self.scope.reset_sessions_gen(is_aborted=False)
@@ -320,7 +309,7 @@ class HttpCallee(_Callee):
         """Prepare the branch and cast its vote. Any vote but yes (`VOTED`) ends the branch, and runs on-abort hooks."""
         self._has_begun_voting = True
         report_reads(self.scope)
-        self._keep_events(self._session)
+        self._branch.keep_events(self.scope.buffer.buffered_streams(), self._session)
         triggers.SERVING_CALL.fire()  # again, because the handler may have imported a task queue in the meantime
         # The request may continue after the vote, and a task queue's message that it sends then adds another hook.
         self.scope.hooks.on_added = self._run_hooks_at_outcome
