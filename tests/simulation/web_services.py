@@ -3,8 +3,8 @@ Transactions over HTTP in the simulator: `python -m tests.simulation.web_service
 
 Callers and servers are ordinary applications, so everything from `export_transaction` to the recovery agent is
 production code. The database and the HTTP network are simulated. Requests can be lost, delayed or duplicated, and
-responses can be lost. A handler may do any combination of the following: write a row, hold a lock, register hooks, call
-another server, and fail.
+responses can be lost. A handler may do any combination of the following: write a row, append events, hold a lock,
+register hooks, call another server, and fail.
 
 In half of the runs, one more server has an unrelated database under the same resource name. It is the only process
 that can reach that database, and it often crashes or pauses after a vote, so that the others try to recover its
@@ -14,6 +14,9 @@ Each run checks the following:
 
 * A handler's row is committed if and only if the transaction commits and the original caller has received that
   handler's vote.
+* The same holds for its events, which are stored once each, in the order of the appends. An append with an expected
+  version gets the version that it has assumed.
+* A subscriber receives an event only after all the rows of its transaction have committed.
 * The caller is told the correct outcome. If a transaction commits and `tx.unfinished` is empty, all rows have been
   committed by the time the caller leaves its `with` block.
 * Commit hooks run only after a commit, and rollback hooks only after a rollback. No hook runs twice. A hook that is due
@@ -27,7 +30,7 @@ Each run checks the following:
 * Two databases under one name are reported if recovery has evidence of them, and never otherwise.
 
 Once a database that hides its identity has reported a branch as vanished, the log stops waiting for that branch. Its
-row must still commit, but its lock may pass on before that, and the log may keep a note about it.
+row must still commit, but its lock may pass on and its events may arrive before that, and the log may keep a note.
 """
 
 from __future__ import annotations
@@ -40,7 +43,9 @@ import time
 from collections import Counter
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
-from typing import Final
+from operator import attrgetter
+from typing import Final, NamedTuple
+from uuid import UUID
 
 import coordlib
 from coordlib.api.transactions.shared_names import SHARED_NAMES_MAP
@@ -57,6 +62,7 @@ SERVERS: Final = ("server-1", "server-2")
 STRANGER: Final = "stranger"  # the server that has a database of its own
 LOCKS: Final = ("a", "b", "c", "d")
 STRANGERS_LOCK: Final = "e"  # every handler of the stranger takes it, and `Shop.rival` takes it as soon as it is free
+STREAMS: Final = ("jobs-1", "jobs-2")
 LOAD_SECONDS: Final = 45
 SETTLE_SECONDS: Final = 60
 HEAD_START_SECONDS: Final = 15  # at the end of a run, one database is recovered this long before the other
@@ -103,6 +109,14 @@ class Part:
         return self.parent is None or (self.is_accepted and self.parent.is_in_transaction)
 
 
+class Append(NamedTuple):
+    """An event that a part has appended. Its data is its index in `Shop.appends`."""
+
+    part: Part
+    stream: str
+    version: int  # 0 if the append expected no version
+
+
 @dataclass(eq=False)
 class Request:
     header: str
@@ -119,6 +133,9 @@ class Shop:
         self.databases = databases  # the second, if there is one, belongs to `STRANGER`
         self.is_open = self.has_faults = True
         self.parts: list[Part] = []
+        self.appends: list[Append] = []
+        self.stored: list[coordlib.Event] = []  # all events, as the auditor has found them
+        self.early_deliveries: list[str] = []
         self.requests: list[Request] = []
         self.running: dict[str, coordlib.Cluster] = {}
         self.seen = Counter[str]()
@@ -198,8 +215,33 @@ class Shop:
                 stack.enter_context(independent_calls())
             if part.order.expects_failures:
                 stack.enter_context(expecting(ServiceError))
+            self._maybe_append(cluster, part)
             for _ in range(calls):
                 self._call(cluster, part)
+                self._maybe_append(cluster, part)
+
+    def _maybe_append(self, cluster: coordlib.Cluster, part: Part) -> None:
+        if random.random() >= (0.15 if part.parent is None else 0.5):
+            return
+        stream = cluster.stream(random.choice(STREAMS))
+        expected = stream.version() if random.random() < 0.1 else coordlib.ANY
+        number = len(self.appends)
+        self.appends.append(Append(part, stream.name, 0 if expected == coordlib.ANY else expected + 1))
+        id = UUID(int=number + 1) if random.random() < 0.1 else None
+        stream.append(("Done", {"number": number}), expected=expected, id=id)
+
+    def subscriber(self, cluster: coordlib.Cluster) -> None:
+        position = 0
+        while True:
+            with suppress(CoordError), cluster.subscribe(after=position) as events:
+                for event in events:
+                    position = event.position
+                    order = self.appends[event.data["number"]].part.order
+                    waiting = [part for part in self._parts_of(order) if self._is_awaited(part)]
+                    if waiting:
+                        self.early_deliveries.append(f"{event} was delivered before {waiting} had committed")
+                    self.seen["event delivered"] += 1
+            time.sleep(1)
 
     def _call(self, cluster: coordlib.Cluster, sender: Part) -> None:
         with cluster.export_transaction("call") as call:
@@ -287,6 +329,7 @@ class Shop:
         assert notes <= sum(len(each.missed) for each in self.databases), "the log has a note without a reason"
         self.seen["note left about a committed row"] += notes
         self._check_shared_names(set(cluster.map(SHARED_NAMES_MAP.decode())))
+        self.stored = list(cluster.events())
         return set(cluster.map("orders"))
 
     # -- the checks
@@ -317,7 +360,26 @@ class Shop:
             if part.lock == name:
                 part.has_lost_lock |= not part.order.has_left_block or self._is_awaited(part)
 
+    def _check_events(self, committed: set[str]) -> None:
+        assert not self.early_deliveries, self.early_deliveries[0]
+        stored: dict[Order, list[int]] = {part.order: [] for part in self.parts}
+        for event in sorted(self.stored, key=attrgetter("stream")):
+            append = self.appends[event.data["number"]]
+            assert append.version in (0, event.version), f"{append} was stored as version {event.version}"
+            stored[append.part.order].append(event.data["number"])
+        wanted: dict[Order, list[int]] = {order: [] for order in stored}
+        for number, (part, _stream, _version) in sorted(enumerate(self.appends), key=lambda item: item[1].stream):
+            if part.order.key in committed and part.is_in_transaction:
+                wanted[part.order].append(number)
+                if part.parent is not None:
+                    self.seen[f"committed event of a {'nested ' if part.parent.parent else ''}callee"] += 1
+            elif part.order.key in committed:
+                self.seen["unlisted callee with an event"] += 1
+        for order, numbers in wanted.items():
+            assert stored[order] == numbers, f"{order} has the events {stored[order]}, instead of {numbers}"
+
     def check(self, committed: set[str]) -> None:
+        self._check_events(committed)
         for part in self.parts:
             order = part.order
             is_committed = order.key in committed and part.is_in_transaction
@@ -374,6 +436,7 @@ def simulate(seed: int) -> Counter[str]:
             simulation.start(name, shop.caller)
         for name in servers:
             simulation.start(name, shop.server, name)
+        simulation.start("subscriber", shop.subscriber)
         if has_stranger:
             simulation.start("rival", shop.rival)
             shop.interrupt_stranger(chance)

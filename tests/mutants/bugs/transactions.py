@@ -283,6 +283,48 @@ MUTANTS = (
         ],
     ),
     Mutant(
+        "callees-event-arrives-before-its-rows",
+        "a callee's events are stored without their gtid, so subscribers do not wait for its rows",
+        _OVER_HTTP,
+        [
+            Edit(
+                "coordlib.api.transactions.initiator:TransactionInitiator._adopt_events",
+                "with_transaction(record.change, record.gtid)",
+                "_mutant_hit(record.change)",
+            )
+        ],
+    ),
+    Mutant(
+        "subscriber-overtakes-a-services-store",
+        "a subscriber does not wait for the journal of a service whose events it receives",
+        Seeds(44),
+        [Edit("coordlib.api.streams.gate:Gate._unfinished_gen", "if names:", "if names and not _mutant_hit():")],
+    ),
+    Mutant(
+        "nested-callees-events-are-lost",
+        "a service that appends nothing itself does not pass on the events of the service that it has called",
+        Seeds(7),
+        [
+            Edit(
+                "coordlib.txn.callee_events:EventHistory.merge_for_vote",
+                "self.appending_callee() is None",
+                "(self.appending_callee() is None or _mutant_hit())",
+            )
+        ],
+    ),
+    Mutant(
+        "callees-events-are-not-fetched",
+        "a caller commits the rows of an HTTP callee without its events",
+        _OVER_HTTP,
+        [
+            Edit(
+                "coordlib.txn.exports:Listener.has_events",
+                "len(name.evidence) == _SESSION_SIZE_WITH_EVENTS",
+                "len(name.evidence) == _SESSION_SIZE_WITH_EVENTS and not _mutant_hit()",
+            )
+        ],
+    ),
+    Mutant(
         "one-step-with-two-tags",
         "a transaction writes to a map on the wrong shard",
         Seeds(10, step=20),

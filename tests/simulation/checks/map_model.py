@@ -215,7 +215,7 @@ class MapModel:
             if self._revisions.get(name, 0) <= since:
                 return True
             return not has_failed and not self._has_range_changed(name, (start, stop), since)
-        if condition is Streams.has_receipt:
+        if condition in (Streams.is_at, Streams.has_receipt):
             return not has_failed  # streams are not in this model
         raise Violation(
             "map model",

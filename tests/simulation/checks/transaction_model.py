@@ -16,6 +16,7 @@ from coordlib.machine.consequences import Applied, SessionEnded
 from coordlib.machine.limits import Limits
 from coordlib.machine.machine import Machine
 from coordlib.machine.maps import Maps
+from coordlib.machine.streams import Streams
 from coordlib.machine.transaction_replies import TxStatus
 from coordlib.machine.transactions import Transactions
 from coordlib.raft.messages import Entry
@@ -41,6 +42,7 @@ class Decision:
         self.result = result  # status, reason, revision, branch, failed
         self.participants: tuple[bytes, ...] = tuple(bqual for _, _, bqual in participants)
         self.pending = dict.fromkeys(self.participants)
+        self.events: list[bytes] = []  # the data of the events that it has appended
 
     def __str__(self) -> str:
         outcome = "committed" if self.is_committed else f"aborted ({self.reason})"
@@ -264,6 +266,9 @@ class TransactionModel:
             self._last = max(self._last, gtid)
             committed = status == TxStatus.COMMITTED
             self.all[gtid] = Decision(gtid, committed, reason, index, results, participants if committed else ())
+            for number, _stream, events, *_ in writes:
+                if committed and number == Streams.append_events.number:
+                    self.all[gtid].events += [data for _id, _type, data, _metadata in events]
 
     # -- members
 

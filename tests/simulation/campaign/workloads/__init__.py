@@ -135,6 +135,8 @@ SOMETIMES: Final[dict[str, str]] = {
     "tx_call_repeated": "the reply of a service was lost, and the call was repeated",
     "tx_conflict_at_a_read": "a transaction read a value that had changed after its first read",
     "tx_error_swallowed": "an operation of a service failed, but its caller committed",
+    "tx_event_of_callee": "a subscriber received an event that a service had appended in its caller's transaction",
+    "tx_event_of_nested_callee": "a subscriber received an event of a service that another service had called",
     "tx_expired": "a service rolled back a branch that was not prepared in time",
     "tx_heuristic_recorded": "a prepared branch was finished manually",
     "tx_initiator_died_undecided": "an initiator died before the decision, with prepared branches",

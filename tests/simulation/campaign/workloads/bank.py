@@ -4,7 +4,8 @@ A bank workload: transactions move money between maps, databases and services, a
 Each process runs transactions with the production code in `coordlib.txn`. All processes share two databases. Each
 process also hosts a service with a local journal, and runs a recovery agent that finishes abandoned transactions.
 
-Some transactions also write to a *vault*, which is a map key guarded by a lock's fencing token.
+Some transactions also write to a *vault*, which is a map key guarded by a lock's fencing token. Some calls reach their
+service through another one. Initiators and services append events, which `bank_events.py` checks.
 
 Occasionally an operator runs `coordlib tx skip` to declare that commit decisions may have been lost. If an existing
 transaction has no recorded decision, recovery can no longer assume that the transaction was aborted.
@@ -36,6 +37,7 @@ from coordlib.operations.request import OpGen, Request
 from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.client_process import ClientProcess
 from coordlib.wire.messages import RequestKind
+from tests.simulation.campaign.workloads.bank_events import Bookings
 from tests.simulation.campaign.workloads.bank_process import (
     MAP,
     MAP_KEYS,
@@ -76,11 +78,13 @@ class Bank(Service):
         self.vault_share = env.world.choices.stream("bank vaults").choice((0.0, 0.2, 0.5))
         self._vaults: dict[bytes, int] = {}  # vault -> the last token written to it
         self.skip_share = self.operators.choice((0.0,) * 5 + (0.01, 0.03))
+        self.relay_share = env.world.choices.stream("bank relays").choice((0.0, 0.3, 0.6))
+        self.bookings = Bookings(self)
         self.databases = [Book(self, "db/a"), Book(self, "db/b")]
         self.ledgers: dict[str, Ledger] = {}  # by machine
         self.bank_processes: dict[Worker, BankProcess] = {}
         self.transfers: dict[bytes, Transfer] = {}
-        self.runs: dict[tuple[bytes, int], str] = {}  # call -> the process that ran it
+        self.runs: dict[tuple[bytes, str, int], str] = {}  # call -> the process that ran it
         self._is_used = env.load.weights.get(self.name, 0) > 0
         self._total_of_maps = BALANCE * len(MAP_KEYS)
         self._violation: tuple[str, str] | None = None
@@ -179,6 +183,7 @@ class Bank(Service):
         def ended(task: Task) -> None:
             self._record_result(transfer, task)
 
+        self.bookings.follow(worker)
         self.env.begin(worker, self.name, what, lambda task: bank_process.transfer_gen(transfer, task), ended)
 
     def _record_result(self, transfer: Transfer, task: Task) -> None:
@@ -340,8 +345,10 @@ class Bank(Service):
                     f"but {known} transactions committed and {unknown} are unknown",
                 )
         self._total_of_maps = total
+        yield from self.bookings.read_back_gen(worker)
 
     def judge(self) -> None:
+        self.bookings.judge()
         for gtid in self.transfers:
             self._check_agreement(gtid, is_over=True)
         by_hand = sum(

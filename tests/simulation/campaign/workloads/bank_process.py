@@ -9,10 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from functools import partial
+from types import GeneratorType
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from coordlib.api.buffer.write_buffer import WriteBuffer
 from coordlib.api.locks.acquisition import Acquisition
+from coordlib.api.routing import _intercept_gen
+from coordlib.api.streams.gate import with_transaction
 from coordlib.cbor import decode, encode
 from coordlib.errors import (
     CallLost,
@@ -23,13 +27,14 @@ from coordlib.errors import (
     ServiceUnreachable,
     StorageFailed,
     TransactionAborted,
+    UsageError,
 )
 from coordlib.machine import commands
 from coordlib.machine.services import Services
 from coordlib.machine.transaction_replies import TxStatus
 from coordlib.machine.transactions import Transactions
 from coordlib.node.actions import InboundCall
-from coordlib.operations.request import Do, OpGen, Pause, Request, Together
+from coordlib.operations.request import Do, OpGen, Pause, Request, Step, Together
 from coordlib.testing.simulation.choices import RandomStream
 from coordlib.txn.branches import Recoverable
 from coordlib.txn.commit import abort_gen, commit_gen
@@ -39,10 +44,19 @@ from coordlib.txn.journal_resource import JournalBranch, JournalResource
 from coordlib.txn.recovery import InDoubt, recover_gen, retry_unfinished_gen
 from coordlib.txn.recovery_sweep import sweep_gen
 from coordlib.txn.remote_participant import RemoteParticipant
-from coordlib.txn.service import ServiceCall, Status, Verb, decode_service_call, decode_service_reply
+from coordlib.txn.service import (
+    EXECUTION_MIN,
+    CallReport,
+    ServiceCall,
+    Status,
+    Verb,
+    decode_service_call,
+    decode_service_reply,
+)
 from coordlib.txn.service_branches import ServiceBranches
 from coordlib.txn.service_record import BranchState, ServiceBranch
 from coordlib.txn.transaction import StateChange, TransactionRecord
+from coordlib.txn.work import Work
 from coordlib.wire.messages import CallStatus, RequestKind
 from tests.simulation.campaign.workloads.bank_stores import BALANCE, Connection, Ledger, LedgerHandler, Part
 from tests.simulation.campaign.workloads.base import Task, Worker
@@ -102,6 +116,7 @@ class Leg(NamedTuple):
     place: str
     account: str
     amount: int
+    via: str = ""  # the process whose service passes the call on to the one in `place`, if any
 
 
 class Transfer:
@@ -132,6 +147,7 @@ class BankProcess:
         self.request_timeout_ms = worker.process.timing.request_timeout_ms
         self.stream = stream = worker.stream(bank.env, "bank process")
         self._vault_stream = worker.stream(bank.env, "bank vaults")
+        self._relay_stream = worker.stream(bank.env, "bank relays")
         self._resolve_stream = worker.stream(bank.env, "bank resolves")
         settings = self.settings = bank.settings
         self.is_ended = False
@@ -421,34 +437,46 @@ class BankProcess:
             except RemoteProtocolError as error:
                 self.process.answer(inbound, CallStatus.ERROR, commands.encode_error(error))
                 return
-            answer = yield from self.with_delays(
-                self.service_branches.handle_gen(
-                    call, inbound.budget_ms, self._execute, inbound.caller, self.process.view.session_id
-                )
+            handling = self.service_branches.handle_gen(
+                call, inbound.budget_ms, self._execute, inbound.caller, self.process.view.session_id
             )
+            answer = yield from self.with_delays(_intercept_gen(_run_step_gen, handling))
             self.process.answer(inbound, CallStatus.OK, answer.encode())
 
         self.process.start_operation(answer_gen())
 
     def _execute(self, work: ServiceBranch, operation: str, payload: bytes) -> Do:
-        def run() -> bytes:
-            number, account, amount = decode(payload)
-            bank = self.bank
-            run_before = bank.runs.setdefault((work.gtid, number), self.process_name)
-            if run_before != self.process_name or number in work.notes:
-                bank.fail("run once", f"call {number} of {work.gtid.hex()} runs again in {self.process_name}")
-            work.notes[number] = True
-            if self.settings.refusals and self.stream.random() < self.settings.refusals:
-                raise ValueError("the handler refuses")
-            part: Part | None = work.notes.get(operation)
-            if part is None:
-                part = self._join(work)
-                work.notes[operation] = part
-                bank.transfers[work.gtid].parts.append(part)
-            part.add(account, amount)
-            return b""
+        # A handler that makes requests cannot block here, so it is a generator, which `_run_step_gen` recognises.
+        return cast(Do, self._serve_gen(work, operation, payload))
 
-        return Do(run)
+    def _serve_gen(self, work: ServiceBranch, operation: str, payload: bytes) -> OpGen[bytes]:
+        number, *fields = decode(payload)
+        leg = Leg(*fields)
+        yield Do(partial(self._begin_call, work, operation, number))
+        buffer = WriteBuffer(self.process, is_read_only=False, work=work, refuse_change=UsageError)
+        author = "nested_callee" if work.has_random_number else "callee"
+        yield from self.bank.bookings.append_gen(self.worker, buffer, work.gtid, author)
+        if operation == "relay":
+            yield from self._call_gen(work, leg._replace(via=""), number)
+            yield from self.bank.bookings.append_gen(self.worker, buffer, work.gtid, author)
+        else:
+            part: Part | None = work.notes.get("part")
+            if part is None:
+                part = work.notes["part"] = self._join(work)
+                self.bank.transfers[work.gtid].parts.append(part)
+            part.add(leg.account, leg.amount)
+        buffer.close()
+        work.keep_events(buffer.buffered_streams(), self.session)
+        return b""
+
+    def _begin_call(self, work: ServiceBranch, operation: str, number: int) -> None:
+        bank = self.bank
+        run_before = bank.runs.setdefault((work.gtid, operation, number), self.process_name)
+        if run_before != self.process_name or number in work.notes:
+            bank.fail("run once", f"call {number} of {work.gtid.hex()} runs again in {self.process_name}")
+        work.notes[number] = True
+        if self.settings.refusals and self.stream.random() < self.settings.refusals:
+            raise ValueError("the handler refuses")
 
     def _join(self, work: ServiceBranch) -> Part:
         """Enlist this process's ledger in the caller's transaction, and return the `Part` that collects the changes."""
@@ -485,7 +513,12 @@ class BankProcess:
         if stream.random() < 0.5:
             signed = [-amount for amount in signed]
         plan = tuple(Leg(*place, amount) for place, amount in zip(places, signed, strict=True))
-        return Transfer(plan, self.process_name)
+        return Transfer(tuple(map(self._with_relay, plan)), self.process_name)
+
+    def _with_relay(self, leg: Leg) -> Leg:
+        if leg.kind != "service" or self._relay_stream.random() >= self.bank.relay_share:
+            return leg
+        return leg._replace(via=self._relay_stream.choice([worker.name for worker in self.bank.bank_processes]))
 
     def _places(self, stream: RandomStream) -> list[tuple[str, str, str]]:
         bank = self.bank
@@ -579,7 +612,7 @@ class BankProcess:
                 self.transfers.pop(tx.gtid, None)
 
     def _work_gen(self, tx: TransactionRecord, transfer: Transfer) -> OpGen[None]:
-        buffer = WriteBuffer(self.process, is_read_only=False)
+        buffer = WriteBuffer(self.process, is_read_only=False, work=tx)
         if self._vault_stream.random() < self.bank.vault_share:
             yield from self._take_vault_gen(transfer, buffer)
         for number, leg in enumerate(transfer.plan):
@@ -589,7 +622,11 @@ class BankProcess:
                 yield from self._call_gen(tx, leg, number)
             else:
                 self._change_book(tx, transfer, leg)
+                if tx.services:  # so that its event has to be merged with those of the services
+                    yield from self.bank.bookings.append_gen(self.worker, buffer, tx.gtid, "initiator")
         tx.change = buffer.change(has_branches=bool(tx.participants))
+        tx.adopt_events = partial(_mark_events, tx)
+        _mark_events(tx)
         will_prepare = transfer.keys and any(leg.kind == "book" and leg.amount for leg in transfer.plan)
         if will_prepare and self._resolve_stream.random() < RESOLVE_SHARE:
             # Imitate a recovery agent that believes this process has died. Its abort races with the decision.
@@ -619,15 +656,20 @@ class BankProcess:
             transfer.parts.append(part := branch.part)
         part.add(leg.account, leg.amount)
 
-    def _call_gen(self, tx: TransactionRecord, leg: Leg, number: int) -> OpGen[None]:
-        participant = next((p for p in tx.participants if isinstance(p, _Participant) and p.node == leg.place), None)
+    def _call_gen(self, tx: Work, leg: Leg, number: int) -> OpGen[None]:
+        place = leg.via or leg.place
+        participant = tx.services.get(place)
         if participant is None:
-            target = yield from self._session_of_gen(leg.place)
-            participant = _Participant(leg.place, "ledger", target, tx.gtid, number, tx.deadline_ms)
+            target = yield from self._session_of_gen(place)
+            is_initiator = isinstance(tx, TransactionRecord)
+            branch_number = number if is_initiator else EXECUTION_MIN + self._relay_stream.randint(0, 1 << 30)
+            participant = RemoteParticipant("ledger", target, tx.gtid, branch_number, tx.deadline_ms)
+            tx.services[place] = participant
             tx.participants.append(participant)
-        operation = "ledger"
-        payload = encode((number, leg.account, leg.amount))
+        operation = "relay" if leg.via else "ledger"
+        payload = encode((number, *leg))
         step = participant.call(operation, payload, tx.expires_ms)
+        tx.events.note_sent(participant)
         for _ in range(CALLS_MAX):
             try:
                 answer = decode_service_reply((yield step))
@@ -635,6 +677,7 @@ class BankProcess:
                 self.bank.hit("tx_call_repeated")
             else:
                 if answer.status == Status.RETURNED:
+                    tx.events.note_answered(participant, has_events=CallReport.of(answer).has_events)
                     return
                 if answer.status == Status.RAISED and self.stream.random() < 0.5:
                     self.bank.hit("tx_error_swallowed")
@@ -658,7 +701,11 @@ class BankProcess:
         return target
 
 
-class _Participant(RemoteParticipant):
-    def __init__(self, node: str, service: str, *args: Any) -> None:
-        super().__init__(service, *args)
-        self.node = node
+def _run_step_gen(step: Step) -> OpGen[Any]:
+    if isinstance(step, GeneratorType):
+        return (yield from step)
+    return (yield step)
+
+
+def _mark_events(tx: TransactionRecord) -> None:
+    tx.change = with_transaction(tx.change, tx.gtid)

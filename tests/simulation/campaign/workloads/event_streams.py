@@ -10,7 +10,7 @@ from dataclasses import field
 from typing import Final, NamedTuple
 from uuid import UUID
 
-from coordlib.api.streams.aggregates import SNAPSHOT, Aggregate
+from coordlib.api.streams.aggregates import Aggregate
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.event_decorator import event as declare
 from coordlib.api.streams.events import Event
@@ -53,7 +53,7 @@ class _SeenEvent(NamedTuple):
 
     stream: str
     version: int
-    value: int  # for a snapshot event, its negated position
+    value: int  # for a snapshot or an event of another workload, its negated position
 
 
 class _Subscriber:
@@ -70,6 +70,16 @@ class _Subscriber:
 def _subscribe(worker: Worker, after: int, category: str | None) -> _SubscriptionBase:
     # The process can stand in for a `Node`, because the subscription is never closed.
     return _SubscriptionBase(worker.process, after, (), category)
+
+
+def _take_deliverable_gen(subscription: _SubscriptionBase) -> OpGen[list[Event]]:
+    """Take the fetched events, up to the first one that has to wait for the stores of the bank."""
+    if subscription._gate.is_closed:
+        yield from subscription._advance_gen()
+    events = []
+    while subscription._found:
+        events.append(subscription._take())
+    return events
 
 
 def _read_gen(reading: Reading) -> OpGen[list[Event]]:
@@ -245,7 +255,7 @@ class EventStreams(Service):
             self.env.check_read(seen_event.value, seen_event.stream, who)
 
     def _check_event(self, event: Event, who: object) -> None:
-        value = -event.position if event.type == SNAPSHOT else event.data["value"]
+        value = event.data["value"] if event.type == TYPE else -event.position
         self._check_position(event.position, _SeenEvent(event.stream, event.version, value), who)
 
     def _may_be_deleted(self, position: int) -> bool:
@@ -323,8 +333,8 @@ class EventStreams(Service):
 
         def follow_gen() -> OpGen[list[Event]]:
             found = yield from subscription._feed.next_items_gen()
-            subscription._found.extend(found)
-            return [subscription._take() for _ in found]
+            subscription._feed.found.extend(found)
+            return (yield from _take_deliverable_gen(subscription))
 
         def ended(task: Task) -> None:
             self._following.discard(name)
@@ -352,9 +362,9 @@ class EventStreams(Service):
         subscription = _subscribe(worker, 0, None)
         found: list[Event] = []
         while subscription.position < newest:
-            yield from subscription._feed.fill_or_warn_gen()
-            while subscription._found:
-                found.append(subscription._take())
+            if not subscription._feed.found:
+                yield from subscription._feed.fill_or_warn_gen()
+            found += yield from _take_deliverable_gen(subscription)
         self._final, self._newest = found, subscription.position
         for event in found:
             self._check_event(event, "the final read")
