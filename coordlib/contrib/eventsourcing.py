@@ -17,6 +17,9 @@ The library stores its data through *recorders*, which `Factory` creates. Its co
 
 An event has two version numbers. The library's `originator_version` increases within a stream, but may start at any
 number and have gaps. coordlib's *stream version* counts the events of the stream from 1.
+
+The library imports the module that a topic names, and any client can store a topic. So the recorders check the topic of
+each record, and the mappers check the topics inside its state (see `eventsourcing_topics`).
 """
 
 from __future__ import annotations
@@ -29,12 +32,13 @@ from urllib.parse import quote
 from uuid import UUID
 
 from eventsourcing import persistence
-from eventsourcing.persistence import IntegrityError, Notification, StoredEvent, Tracking
+from eventsourcing.persistence import IntegrityError, Mapper, Notification, StoredEvent, Tracking
 from eventsourcing.utils import Environment, EnvType, resolve_topic
 
 import coordlib
 from coordlib.api.routing import stream_shard
 from coordlib.contrib.common import cluster_of
+from coordlib.contrib.eventsourcing_topics import check_topics_in, checked_topic
 
 __all__ = ["AggregateRecorder", "ApplicationRecorder", "Factory", "ProcessRecorder", "TrackingRecorder"]
 
@@ -70,7 +74,7 @@ def _originator_version(event: coordlib.Event) -> int:
 
 
 def _notification(event: coordlib.Event) -> Notification:
-    return Notification(id=event.position, topic=event.type, **event.data)
+    return Notification(id=event.position, topic=checked_topic(event.type), **event.data)
 
 
 def _newest(stream: coordlib.Stream) -> coordlib.Event | None:
@@ -203,7 +207,7 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
         if not desc:
             events = takewhile(is_within_lte, events)
         wanted = (event for event in events if is_above_gt(event) and is_within_lte(event))
-        return [StoredEvent(topic=event.type, **event.data) for event in islice(wanted, limit)]
+        return [StoredEvent(topic=checked_topic(event.type), **event.data) for event in islice(wanted, limit)]
 
 
 class ApplicationRecorder(AggregateRecorder, persistence.ApplicationRecorder):
@@ -318,6 +322,17 @@ class Factory(persistence.InfrastructureFactory[TrackingRecorder]):
     def __init__(self, env: Environment | EnvType | None) -> None:
         super().__init__(env)
         self.cluster = cluster_of(self.env.get(self.CLUSTER_TOPIC))
+
+    def mapper(
+        self, transcoder: persistence.Transcoder | None = None, mapper_class: type[Mapper[Any]] | None = None
+    ) -> Mapper[Any]:
+        return check_topics_in(super().mapper(transcoder, mapper_class))
+
+    def event_store(
+        self, mapper: Mapper[Any] | None = None, recorder: persistence.AggregateRecorder | None = None
+    ) -> persistence.EventStore[Any]:
+        # An application may have constructed its mapper without this factory.
+        return super().event_store(mapper and check_topics_in(mapper), recorder)
 
     def aggregate_recorder(self, purpose: str = "events") -> AggregateRecorder:
         return AggregateRecorder(self.cluster, f"{self.env.name}.{purpose}", skips_older=purpose == "snapshots")

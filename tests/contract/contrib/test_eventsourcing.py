@@ -2,27 +2,32 @@
 
 from __future__ import annotations
 
+import json
 import sys
 import threading
 from collections.abc import Iterator
-from types import SimpleNamespace
+from dataclasses import replace
+from pathlib import Path
+from types import ModuleType, SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 from uuid import UUID, uuid4
 
 import pytest
 from eventsourcing.application import Application
-from eventsourcing.domain import Aggregate
+from eventsourcing.domain import Aggregate, event
 from eventsourcing.persistence import (
     DataError,
     IntegrityError,
+    Mapper,
     OperationalError,
     ProgrammingError,
     StoredEvent,
     Tracking,
 )
+from eventsourcing.system import ProcessApplication
 from eventsourcing.tests import application, persistence, projection
-from eventsourcing.utils import Environment
+from eventsourcing.utils import Environment, _topic_cache, get_topic
 
 import coordlib
 from coordlib.contrib.eventsourcing import (
@@ -244,3 +249,87 @@ def test_a_version_conflict_is_an_integrity_error(cluster: coordlib.Cluster) -> 
         recorder.insert_events(stored("a", 1))
     assert isinstance(caught.value.__cause__, coordlib.VersionConflict)
     assert recorder.select_events("a") == stored("a", 1)
+
+
+# --- topics in stored data
+
+
+class Dog(Aggregate):
+    @event("Discussed")
+    def discuss(self, topic: str) -> None:
+        self.last_topic = topic
+
+
+class School(Application[UUID]):
+    is_snapshotting_enabled = True
+
+
+class SchoolWithItsOwnMapper(School):
+    def construct_mapper(self) -> Mapper[UUID]:
+        return Mapper(self.construct_transcoder())
+
+
+@pytest.fixture(params=["stray_tool:Dog", "stray_tool", "stray_tool.part:Dog", "lazy:tool.Dog", "renamed.tool:Dog"])
+def stray_topic(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """A topic whose resolution would import a module. The test fails if that has happened."""
+    marker = tmp_path / "imported"
+    for name in ("stray_tool.py", "tool.py"):
+        (tmp_path / name).write_text(f"open({str(marker)!r}, 'w').close()")
+    monkeypatch.syspath_prepend(tmp_path)
+    lazy = ModuleType("lazy")
+    vars(lazy).update(__path__=[str(tmp_path)], __getattr__=lambda name: name == "tool" and __import__("stray_tool"))
+    monkeypatch.setitem(sys.modules, "lazy", lazy)
+    monkeypatch.setitem(_topic_cache, "renamed", lazy)
+    yield request.param
+    assert not marker.exists()
+
+
+def with_state(record: StoredEvent, **fields: str) -> StoredEvent:
+    return replace(record, state=json.dumps(json.loads(record.state) | fields).encode())
+
+
+def test_the_topic_of_a_record_imports_nothing(stray_topic: str) -> None:
+    school = School()
+    record = StoredEvent(uuid4(), 1, stray_topic, b"{}")
+    school.recorder.insert_events([record])
+    with pytest.raises(DataError, match="at start-up"):
+        school.repository.get(UUID(str(record.originator_id)))
+    with pytest.raises(DataError, match="at start-up"):
+        school.notification_log.select(start=1, limit=10)
+    with school.recorder.subscribe() as notifications, pytest.raises(DataError, match="at start-up"):
+        next(notifications)
+
+
+@pytest.mark.parametrize("kind", [School, SchoolWithItsOwnMapper])
+def test_the_topic_inside_a_creation_event_or_a_snapshot_imports_nothing(kind: type[School], stray_topic: str) -> None:
+    school, created, snapshotted = kind(), Dog(), Dog()
+    record = school.mapper.to_stored_event(created.collect_events()[0])
+    school.recorder.insert_events([with_state(record, originator_topic=stray_topic)])
+    record = school.mapper.to_stored_event(Dog.Snapshot.take(snapshotted))
+    assert school.snapshots is not None
+    school.snapshots.recorder.insert_events([with_state(record, topic=stray_topic)])
+    for dog in (created, snapshotted):
+        with pytest.raises(DataError, match="at start-up"):
+            school.repository.get(dog.id)
+
+
+def test_a_follower_checks_the_topics_of_its_leader(stray_topic: str) -> None:
+    school, follower = School(), ProcessApplication[UUID]()
+    record = school.mapper.to_stored_event(Dog().collect_events()[0])
+    school.recorder.insert_events([with_state(record, originator_topic=stray_topic)])
+    follower.follow(school.name, school.notification_log)
+    with pytest.raises(DataError, match="at start-up"):
+        follower.pull_and_process(school.name)
+
+
+def test_imported_and_renamed_classes_load_and_a_field_may_be_called_topic(
+    stray_topic: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    school, dog = School(), Dog()
+    dog.discuss(stray_topic)
+    created, discussed = map(school.mapper.to_stored_event, dog.collect_events())
+    school.recorder.insert_events([created, replace(discussed, topic="this:Hound.Discussed")])
+    for topic in (created.topic, get_topic(Dog)):
+        monkeypatch.delitem(_topic_cache, topic, raising=False)  # as in a process that has only imported the class
+    monkeypatch.setitem(_topic_cache, "this:Hound", Dog)
+    assert school.repository.get(dog.id) == dog
