@@ -13,7 +13,7 @@ from typing import Any, Generic, Self, TypeVar
 
 from coordlib.api.encoding.codec import encode_value
 from coordlib.api.encoding.value_types import TypedCodec
-from coordlib.api.streams.aggregates import Aggregate, methods_of, replay
+from coordlib.api.streams.aggregates import Aggregate, editing, explain_difference, methods_of, replay
 from coordlib.api.streams.event_types import type_of
 from coordlib.api.streams.events import NewEvent
 
@@ -58,7 +58,8 @@ class given(Generic[A]):
 
     def when(self, command: Callable[[A], object]) -> Self:
         """Call `command` with the aggregate. Any exception propagates, so you can check for it with `pytest.raises`."""
-        command(self.aggregate)
+        with editing(self.aggregate):
+            command(self.aggregate)
         return self
 
     def then(self, *events: Any) -> Self:
@@ -79,7 +80,6 @@ class given(Generic[A]):
         TypedCodec(kind).encode(aggregate)
         # If the command has changed the state other than through an event, a later load would lose that change.
         loaded = replay(kind(), self._events + aggregate._caused)
-        assert loaded == aggregate, (
-            f"the aggregate is {aggregate}, but would be loaded as {loaded}: only events may change it"
-        )
+        explanation = explain_difference(aggregate, loaded)
+        assert not explanation, explanation
         return self

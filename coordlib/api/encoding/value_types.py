@@ -60,6 +60,7 @@ class TypedCodec:
         self.restore = converter_for(value_type, is_restoring=True)
         self._store = converter_for(value_type, is_restoring=False)  # the inverse: typed value -> built-in types
         self.root = root
+        self.value_type = value_type
 
     def encode(self, value: Any, *, source: bytes | None = None) -> bytes:
         """

@@ -18,6 +18,7 @@ from typing import Generic, Never, TypeVar
 from coordlib.api.base import K, V
 from coordlib.api.encoding import versions
 from coordlib.api.encoding.codec import CANONICAL, Codec
+from coordlib.api.encoding.renames import find_rename
 from coordlib.api.encoding.unfit import Unfit
 from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.cbor import CBORError
@@ -63,7 +64,10 @@ class HasValues(Generic[K, V]):
         try:
             value: V = self._codec.decode(data)
         except Unfit as unfit:
-            raise self._unreadable_error(key, data, unfit, "Give new fields a default") from None
+            advice = "Give new fields a default"
+            if isinstance(self._codec, TypedCodec) and (rename := find_rename(self._codec.value_type, data)):
+                advice = f"{rename.describe('The value')}. If a field was renamed, restore its name"
+            raise self._unreadable_error(key, data, unfit, advice) from None
         except Exception as error:
             if self._is_builtin_codec and not isinstance(error, CBORError):
                 raise  # bad data would have caused `CBORError`, so the stored value is not to blame

@@ -9,4 +9,5 @@ The modules of this package, in an order for reading:
   `selection`. `gate` holds an event back until the database rows of its transaction are visible.
 * `event_decorator` declares events. `event_types` encodes them, and `event_methods` builds them from method calls.
 * `aggregates` has objects that are built from events. `repositories` loads and saves them, and uses `snapshots`.
+  `states` copies and compares them.
 """

@@ -4,13 +4,17 @@ Aggregates, which are objects whose state is derived from their events.
 Each aggregate has its own stream, named "<category>-<id>", such as "Account-alice". Loading an aggregate *applies* its
 stored events, by running the event method of each. Calling an event method *records* a new event: it is applied at
 once, and is appended to the stream when the aggregate is saved. The module `repositories` does the loading and saving.
+
+Invariant: an edit is only saved if applying its events to a copy of the loaded state gives the edited state.
 """
 
 from __future__ import annotations
 
 import inspect
 from annotationlib import Format, get_annotations
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import MISSING, Field, dataclass, fields
 from functools import cache
 from typing import Any, ClassVar, Final, TypeVar, dataclass_transform
@@ -19,14 +23,18 @@ from coordlib.api.stored_names import NameUse
 from coordlib.api.streams.event_methods import EventMethod
 from coordlib.api.streams.event_types import category_of, has_explicit_category
 from coordlib.api.streams.events import NewEvent, RecordedEvent
+from coordlib.api.streams.states import find_difference
 from coordlib.errors import UsageError, ValueUnreadable
 
 __all__ = [
     "SNAPSHOT",
     "Aggregate",
+    "attach_original",
     "attach_snapshot",
     "category_use",
     "classes_of_stream",
+    "editing",
+    "explain_difference",
     "finish_editing",
     "make_read_only",
     "methods_of",
@@ -47,6 +55,12 @@ SNAPSHOT: Final = "$snapshot"
 _classes_by_category: Final[dict[str, list[type]]] = {}
 """The aggregate classes that this process has defined, newest first."""
 
+_edits: Final[ContextVar[tuple[list[Aggregate], ...]]] = ContextVar("coordlib_edits", default=())
+"""A list with the aggregate for each of the caller's edits. Emptying it ends the edit for child tasks too."""
+
+_recording: Final = ContextVar("coordlib_recording", default="")
+"""The name of the event method that is applying a new event, or "" if there is none."""
+
 
 @dataclass_transform()
 class Aggregate:
@@ -65,12 +79,17 @@ class Aggregate:
     Every field needs a default, because an aggregate starts with no events. An event records a fact, so do all
     validation before you call its method.
 
+    An edit is refused if its events do not give its state, so an event method must depend only on its arguments and the
+    fields. It runs twice for each new event. A field that is only a cache is exempt from the check if its name begins
+    with "_" and it is declared with `field(compare=False)`.
+
     A subclass accepts two keyword arguments, as in `class Account(coordlib.Aggregate, category="account", schema=2)`:
 
     * category: The prefix of the stream names, so that "account" gives streams such as "account-alice". It defaults to
       the name of the class.
-    * schema: Increase this number when you change how old events are applied, so that old snapshots are no longer used.
-      You do not need to when you add an upcaster, or change the names, types or defaults of fields at any depth.
+    * schema: Declare this number to let loads start from a snapshot, and increase it whenever you change how old events
+      are applied. You do not need to when you add an upcaster, or change the names, types or defaults of fields at any
+      depth. Without it, the first load replays all events, and uses a snapshot only if some are gone or unreadable.
 
     Attributes:
         id: The name of the aggregate's stream, without the category. It is a str even if you passed an int or a UUID.
@@ -78,20 +97,21 @@ class Aggregate:
         position: The position of the aggregate's last event among the events of all streams. See `Projection.wait`.
     """
 
-    __slots__ = ("_caused", "_refusal", "_snapshot", "id", "position", "version")
+    __slots__ = ("_caused", "_original_state", "_refusal", "_snapshot", "id", "position", "version")
 
     _category: ClassVar[str]
     _has_explicit_category: ClassVar[bool]
-    _schema: ClassVar[int]
+    _schema: ClassVar[int | None]
 
     id: str
     version: int
     position: int
     _caused: list[NewEvent]  # the events recorded since it was loaded
+    _original_state: Aggregate | None  # during an edit, a second instance with the state that was loaded
     _refusal: str  # `_WRITABLE`, or else the text of the error that says why it cannot record an event
     _snapshot: list[NewEvent]  # one snapshot of the loaded state if one is due, and otherwise empty
 
-    def __init_subclass__(cls, *, category: str = "", schema: int = 1) -> None:
+    def __init_subclass__(cls, *, category: str = "", schema: int | None = None) -> None:
         cls._category = category or cls.__name__
         cls._has_explicit_category = bool(category)
         cls._schema = schema
@@ -115,6 +135,7 @@ class Aggregate:
         self.version = 0
         self.position = 0
         self._caused = []
+        self._original_state = None
         self._snapshot = []
         self._refusal = _WRITABLE
         return self
@@ -138,6 +159,7 @@ class Aggregate:
             return
         if self._refusal != _WRITABLE:
             raise UsageError(f"{name}() was not recorded: {self._refusal}")
+        _check_can_be_stored(self, name)
         event = method.type.encode(method(*args, **kwargs))
         if _overrides(type(self), method):  # reached through `super()` from a method that is not an event method
             raise UsageError(
@@ -149,13 +171,29 @@ class Aggregate:
             f"it was called by {name}(), or after an error in {name}(). An event must not cause another one, and must "
             "not fail: check everything before"
         )
-        # Apply the decoded event, so that the method gets the same arguments as it will on every later load.
-        method.apply(self, method.type.decode(event))
+        token = _recording.set(name)
+        try:
+            # Apply the decoded event, so that the method gets the same arguments as it will on every later load.
+            method.apply(self, method.type.decode(event))
+        finally:
+            _recording.reset(token)
         for attribute in vars(self):
             if attribute not in self.__dataclass_fields__:  # type: ignore[attr-defined]  # it is a dataclass
                 raise UsageError(f"{name}() sets {attribute}, which {type(self).__name__} does not declare as a field")
         self._caused.append(event)
         self._refusal = _WRITABLE
+
+
+def _check_can_be_stored(aggregate: Aggregate, name: str) -> None:
+    """Raise UsageError if the event method `name` is called for a child of the aggregate that the caller is editing."""
+    edited = [each for edit in _edits.get() for each in edit]
+    if cause := _recording.get():
+        why = f"it was called by the event method {cause}(), and an event must not cause another one"
+    elif edited and not aggregate.id and not any(each is aggregate for each in edited):
+        why = f"this {type(aggregate).__name__} was not loaded by `edit` or `update`, so nothing would store the event"
+    else:
+        return
+    raise UsageError(f"{name}() was not recorded: {why}. Give each aggregate its own `edit`, in one transaction")
 
 
 # -- inspecting aggregate classes
@@ -197,8 +235,8 @@ def category_use(kind: type) -> NameUse:
     return NameUse("category", category_of(kind), kind, has_explicit_category(kind))
 
 
-def schema_of(kind: type[Aggregate]) -> int:
-    """Return the `schema` that the class was declared with, which versions its snapshots."""
+def schema_of(kind: type[Aggregate]) -> int | None:
+    """Return the `schema` that the class was declared with, which versions its snapshots, or None if it has none."""
     return kind._schema
 
 
@@ -237,15 +275,19 @@ def replay(aggregate: A, events: Iterable[NewEvent | RecordedEvent]) -> A:
     """
     methods = methods_of(type(aggregate))
     aggregate._refusal = "an event must not cause another one"
-    for event in events:
-        method = methods.get(event.type)
-        if method is None:
-            raise ValueUnreadable(
-                f"{type(aggregate).__name__} has no event {event.type!r}. If a method was renamed or overridden, give "
-                "`event` the old name. To ignore such events, keep an empty method",
-                type=event.type,
-            )
-        method.apply(aggregate, method.type.decode(event))
+    token = _edits.set(())  # stored events load even if their methods create children
+    try:
+        for event in events:
+            method = methods.get(event.type)
+            if method is None:
+                raise ValueUnreadable(
+                    f"{type(aggregate).__name__} has no event {event.type!r}. If a method was renamed or overridden, "
+                    "give `event` the old name. To ignore such events, keep an empty method",
+                    type=event.type,
+                )
+            method.apply(aggregate, method.type.decode(event))
+    finally:
+        _edits.reset(token)
     aggregate._refusal = _WRITABLE
     return aggregate
 
@@ -254,9 +296,29 @@ def make_read_only(aggregate: Aggregate) -> None:
     aggregate._refusal = _READ_ONLY
 
 
-def attach_snapshot(aggregate: Aggregate, data: bytes) -> None:
-    """Keep the encoded state of a freshly loaded aggregate, until `finish_editing` returns it as a snapshot event."""
-    aggregate._snapshot = [NewEvent(SNAPSHOT, data, aggregate._schema)]
+def attach_snapshot(aggregate: Aggregate, snapshot: NewEvent) -> None:
+    """Keep the snapshot of a freshly loaded aggregate, until `finish_editing` returns it."""
+    aggregate._snapshot = [snapshot]
+
+
+def attach_original(aggregate: A, original: A) -> None:
+    """Keep a second instance of a freshly loaded aggregate, with which `finish_editing` checks the edit."""
+    # Event methods see these values during a load, so one that depends on them is found out.
+    original.version = 0
+    original.position = 0
+    aggregate._original_state = original
+
+
+@contextmanager
+def editing(aggregate: Aggregate) -> Iterator[None]:
+    """Mark the block as the application's edit of `aggregate`."""
+    # The variable is not reset, because a FastAPI dependency leaves its block in another context than it entered.
+    edit = [aggregate]
+    _edits.set((*filter(None, _edits.get()), edit))
+    try:
+        yield
+    finally:
+        edit.clear()
 
 
 def finish_editing(aggregate: Aggregate, stream: str) -> tuple[list[NewEvent], list[NewEvent]]:
@@ -264,9 +326,34 @@ def finish_editing(aggregate: Aggregate, stream: str) -> tuple[list[NewEvent], l
     Make `aggregate` read-only, and return two lists: its attached snapshot, if any, and the events it has recorded.
 
     Raises:
-        UsageError: It is already read-only, or one of its event methods has failed.
+        UsageError: It is already read-only, one of its event methods has failed, or its events do not give its state.
     """
-    if aggregate._refusal != _WRITABLE:
-        raise UsageError(f"nothing was appended to {stream!r}: {aggregate._refusal}")
+    refusal = aggregate._refusal
+    original = aggregate._original_state
+    aggregate._original_state = None
     make_read_only(aggregate)
+    if refusal != _WRITABLE or original is None:
+        raise UsageError(f"nothing was appended to {stream!r}: {refusal}")
+    try:
+        replay(original, aggregate._caused)
+    except Exception as error:
+        raise UsageError(
+            f"nothing was appended to {stream!r}: applying its new events to the loaded state fails with {error!r}. "
+            "Change fields only in event methods"
+        ) from error
+    if explanation := explain_difference(aggregate, original):
+        raise UsageError(f"nothing was appended to {stream!r}: {explanation}")
     return aggregate._snapshot, aggregate._caused
+
+
+def explain_difference(edited: A, replayed: A) -> str:
+    """Return an error text if the state of `edited` is not the one that its events have given `replayed`, or ""."""
+    difference = find_difference(edited, replayed)
+    if difference is None:
+        return ""
+    return (
+        f"{type(edited).__name__}{difference.place} is {difference.one!r:.80}, but its events give "
+        f"{difference.other!r:.80}, and only events may change it. Change fields only in event methods, and pass "
+        'times and random values to those as arguments. If the field is a cache, begin its name with "_" and declare '
+        "it with `field(compare=False)`"
+    )

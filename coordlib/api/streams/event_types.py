@@ -19,6 +19,7 @@ from typing import (
 )
 
 from coordlib.api.encoding.codec import decode_value, encode_value
+from coordlib.api.encoding.renames import Rename, find_rename
 from coordlib.api.encoding.unfit import Unfit
 from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.api.stored_names import NameUse
@@ -125,9 +126,26 @@ class EventType:
         try:
             return self._codec.decode(data)
         except Unfit as unfit:
+            if rename := find_rename(self.event_class, data):
+                raise _unreadable(stored, _upcaster_advice(rename)) from None
             raise _unreadable(
                 stored, f"{unfit.place('event')}: {unfit.why}. Give new fields a default, or `event` an upcaster"
             ) from None
+
+
+def _upcaster_advice(rename: Rename) -> str:
+    """Return the error text for a field that seems to have been renamed, whose value a default would hide."""
+    holder = f"fields{rename.place}"
+    old = rename.unknown[0]
+    new = rename.missing[0]
+    return (
+        f"{rename.describe('the event')}. If a field was renamed, add an upcaster like this one at the end of "
+        "`@coordlib.event(upcasters=[...])`:\n\n"
+        "def upcast(fields):\n"
+        f"    if {old!r} in {holder}:\n"
+        f"        {holder}[{new!r}] = {holder}.pop({old!r})\n"
+        "    return fields"
+    )
 
 
 def _unreadable(stored: NewEvent | RecordedEvent, why: str) -> ValueUnreadable:

@@ -7,6 +7,11 @@ and applies only the events after that. A checkpoint comes from one of two place
 * A *snapshot* is a special event in the same stream, which holds the state after all the events before it. When one is
   due, a save appends it just ahead of the new events, so it can never be ahead of its stream or disagree with it.
 * The *cache* of each repository keeps, in memory, the results of recent loads that were expensive.
+
+A snapshot may have been written by other code, such as an event method that has since been corrected. It is therefore
+only a checkpoint if the class vouches for it by declaring `schema`, or if earlier events are gone or unreadable. The
+newest one is then used, so that the state does not change as further events are dropped. If a load replays past the
+newest snapshot and finds it *stale*, the next save writes a new one.
 """
 
 from __future__ import annotations
@@ -16,8 +21,6 @@ import logging
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
-from copy import deepcopy
-from itertools import chain
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 from uuid import UUID
 
@@ -26,8 +29,10 @@ from coordlib.api.routing import stream_shard
 from coordlib.api.streams.aggregates import (
     SNAPSHOT,
     Aggregate,
+    attach_original,
     attach_snapshot,
     category_use,
+    editing,
     finish_editing,
     make_read_only,
     methods_of,
@@ -38,9 +43,11 @@ from coordlib.api.streams.backends import streams_of
 from coordlib.api.streams.event_types import category_of
 from coordlib.api.streams.events import NewEvent, RecordedEvent
 from coordlib.api.streams.snapshots import Snapshots
+from coordlib.api.streams.states import copy_state, find_difference
 from coordlib.config.model import plain_name
-from coordlib.errors import CoordError, FlavourError, UsageError, VersionConflict
+from coordlib.errors import CoordError, FlavourError, RevisionCompacted, UsageError, ValueUnreadable, VersionConflict
 from coordlib.machine.limits import Limits
+from coordlib.machine.streams import PAGE_EVENTS_MAX
 from coordlib.operations.request import OpGen
 
 __all__ = ["Aggregates", "AsyncAggregates"]
@@ -48,8 +55,6 @@ __all__ = ["Aggregates", "AsyncAggregates"]
 A = TypeVar("A", bound="Aggregate")
 T = TypeVar("T")
 log = logging.getLogger("coordlib")
-
-_IMMUTABLE: Final = frozenset([type(None), bool, int, float, str, bytes])
 
 CACHE_AFTER_EVENTS: Final = 10
 """
@@ -65,7 +70,15 @@ class _Checkpoint(NamedTuple):
     # The version alone would not identify the event. After a backup is restored, another event may get that version.
     event: RecordedEvent
     snapshot_version: int  # the version of the newest snapshot, or the version before the first event if there is none
-    aggregate: Any
+    aggregate: Any  # never changed, because threads share the cache
+
+
+class _History(NamedTuple):
+    """What a load has read from a stream."""
+
+    checkpoint: _Checkpoint | None  # None if `events` begin with the stream's first event
+    events: list[RecordedEvent]  # the events after the checkpoint, newest first, without the data of snapshots
+    snapshot: _Checkpoint | None = None  # the newest snapshot among `events` that the class can read
 
 
 class _AggregatesBase(Generic[A]):
@@ -86,6 +99,7 @@ class _AggregatesBase(Generic[A]):
         for method in methods.values():
             node.stored_names.add(use._replace(is_confined=True) for use in method.type.uses)
         self._snapshots = Snapshots(kind, schema_of(kind), methods)
+        self._trusts_snapshots = schema_of(kind) is not None
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} of {self._kind.__name__}>"
@@ -99,67 +113,102 @@ class _AggregatesBase(Generic[A]):
     # -- loading
 
     def _load_gen(self, id: str, *, is_read_only: bool = False) -> OpGen[A]:
-        checkpoint, events = yield from self._read_back_gen(id)
+        history = yield from self._read_back_gen(id)
+        checkpoint, events = self._replay_to_snapshot(id, history)
         # Add what other tasks of the caller's transaction have appended during those requests. Otherwise, only one of
         # several concurrent updates would succeed in each round of retries.
         checkpoint_version = checkpoint.event.version if checkpoint else 0
         version = events[0].version if events else checkpoint_version
         newer = yield from streams_of(self._shard(id)).uncommitted_gen(self._stream(id), after=version)
+        events = [*reversed(newer), *events]
         # A read-only aggregate is never saved, so it needs no snapshot.
         may_snapshot = not is_read_only and all(event.type != SNAPSHOT for event in newer)
-        aggregate = self._build(id, checkpoint, [*reversed(newer), *events], may_snapshot=may_snapshot)
+        aggregate = self._build(id, checkpoint, events, may_snapshot=may_snapshot)
         if is_read_only:
             make_read_only(aggregate)
+            return aggregate
+        original = None
+        if aggregate.version:  # a new aggregate is created twice instead, which reveals a random default
+            with suppress(Exception):
+                original = copy_state(aggregate)
+        attach_original(aggregate, self._replay(id, checkpoint, events) if original is None else original)
         return aggregate
 
-    def _read_back_gen(self, id: str) -> OpGen[tuple[_Checkpoint | None, list[RecordedEvent]]]:
-        """
-        Read a stream backwards to its latest checkpoint. Return that and the events after it, newest first.
-
-        If there is no usable checkpoint, return None and all the events.
-        """
+    def _read_back_gen(self, id: str) -> OpGen[_History]:
+        """Read a stream backwards to its latest checkpoint, or to its first event if it has none."""
         stream = self._stream(id)
         cached = self._cache.get(id)
         events: list[RecordedEvent] = []  # newest first
+        snapshot = None
+        # If snapshots are checkpoints, the first page usually reaches the latest one.
+        limit = self._snapshot_every + 1 if self._trusts_snapshots else PAGE_EVENTS_MAX
         # The leader answers for the first page. Any member that has reached its revision may answer for the others.
         revision = 0
         while True:
             # Read the versions between these two bounds. Include the cached event, to check that it still exists.
             before = events[-1].version if events else None
             after = cached.event.version - 1 if cached else 0
-            # The limit is chosen so that the first page usually reaches the latest snapshot.
-            page = yield from streams_of(self._shard(id)).page_gen(
-                stream, after, before, is_backward=True, limit=self._snapshot_every + 1, revision=revision
-            )
+            try:
+                page = yield from streams_of(self._shard(id)).page_gen(
+                    stream, after, before, is_backward=True, limit=limit, revision=revision
+                )
+            except RevisionCompacted:
+                if snapshot is None:
+                    raise
+                return _History(snapshot, _after(snapshot, events))
             revision = page.revision
             if events and page.deleted_up_to >= events[0].version:
                 events = []  # the stream has been deleted since the first page, so start again
+                snapshot = None
                 continue
             for event in page.events:
                 if cached and event == cached.event:
-                    return cached._replace(aggregate=_copy(cached.aggregate)), events
-                if event.type == SNAPSHOT:
-                    restored = self._snapshots.read(event)
-                    if restored is not None:  # otherwise this version of the class cannot use the snapshot
-                        return _Checkpoint(event, event.version, restored), events
-                events.append(event)
+                    self._add_to_cache(id, cached)  # it is now the most recently used
+                    return _History(cached, events, snapshot)
+                if event.type != SNAPSHOT:
+                    events.append(event)
+                    continue
+                snapshot = snapshot or self._read_snapshot(event)
+                if snapshot and self._trusts_snapshots:
+                    return _History(snapshot, events)
+                events.append(event._replace(data=b"") if events else event)  # the cache needs the newest one whole
             if page.is_more:
                 continue
             has_read_whole_stream = after <= page.deleted_up_to  # `deleted_up_to` is 0 if it was never deleted
             if has_read_whole_stream:
-                return None, events
+                return _History(None, events, snapshot)
             cached = None  # the stream does not contain the cached event, so ignore the cache and read further back
 
-    def _build(self, id: str, checkpoint: _Checkpoint | None, events: list[RecordedEvent], *, may_snapshot: bool) -> A:
-        """
-        Build an aggregate by applying `events`, which are listed newest first, to `checkpoint`.
+    def _read_snapshot(self, event: RecordedEvent) -> _Checkpoint | None:
+        """Return the state in a snapshot event, or None if this version of the class cannot use it."""
+        restored = self._snapshots.read(event)
+        return None if restored is None else _Checkpoint(event, event.version, restored)
 
-        Without a checkpoint, start from a new instance. Also cache the result if the load was expensive, and prepare a
-        snapshot if one is due.
-        """
-        aggregate: A = checkpoint.aggregate if checkpoint else self._kind()
+    def _replay_to_snapshot(self, id: str, history: _History) -> tuple[_Checkpoint | None, list[RecordedEvent]]:
+        """Apply the events before the history's snapshot, if any. Return the resulting checkpoint and the others."""
+        checkpoint, events, snapshot = history
+        if snapshot is None:
+            return checkpoint, events
+        later = _after(snapshot, events)
+        try:
+            aggregate = self._replay(id, checkpoint, events[len(later) :])
+        except ValueUnreadable as error:
+            log.warning("%r is loaded from a snapshot, and not from its events: %s", self._stream(id), error)
+            return snapshot, later
+        is_stale = find_difference(aggregate, snapshot.aggregate) is not None
+        # A stale snapshot counts as long overdue, because loads would return to it once earlier events are dropped.
+        snapshot_version = -self._snapshot_every if is_stale else snapshot.snapshot_version
+        return _Checkpoint(snapshot.event, snapshot_version, aggregate), later
+
+    def _replay(self, id: str, checkpoint: _Checkpoint | None, events: list[RecordedEvent]) -> A:
+        """Apply `events`, which are listed newest first, to a copy of `checkpoint`, or else to a new instance."""
+        aggregate: A = copy_state(checkpoint.aggregate) if checkpoint else self._kind()
         aggregate.id = id
-        replay(aggregate, [event for event in reversed(events) if event.type != SNAPSHOT])
+        return replay(aggregate, [event for event in reversed(events) if event.type != SNAPSHOT])
+
+    def _build(self, id: str, checkpoint: _Checkpoint | None, events: list[RecordedEvent], *, may_snapshot: bool) -> A:
+        """Build an aggregate like `_replay`, cache it if that was expensive, and prepare a snapshot if one is due."""
+        aggregate = self._replay(id, checkpoint, events)
         if checkpoint is not None:
             last_event = events[0] if events else checkpoint.event
             snapshot_version = checkpoint.snapshot_version
@@ -174,7 +223,7 @@ class _AggregatesBase(Generic[A]):
         is_committed = last_event.position != 0  # otherwise it is only buffered, by a transaction that may still abort
         if was_costly and is_committed and self._cache_size:
             with suppress(Exception):  # if the aggregate cannot be copied, the next load applies the events again
-                self._add_to_cache(id, _Checkpoint(last_event, snapshot_version, _copy(aggregate)))
+                self._add_to_cache(id, _Checkpoint(last_event, snapshot_version, copy_state(aggregate)))
         is_snapshot_due = last_event.version - snapshot_version >= self._snapshot_every
         if is_snapshot_due and may_snapshot:
             self._prepare_snapshot(aggregate, last_event.stream)
@@ -187,7 +236,7 @@ class _AggregatesBase(Generic[A]):
         try:
             attach_snapshot(aggregate, self._snapshots.write(aggregate))
         except CoordError as error:
-            log.warning("no snapshot of %r can be stored, so loading it will be slower: %s", stream, error)
+            log.warning("no snapshot of %r can be stored, so loading it needs all its events: %s", stream, error)
 
     def _add_to_cache(self, id: str, state: _Checkpoint) -> None:
         with self._lock:
@@ -218,7 +267,8 @@ class _AggregatesBase(Generic[A]):
             raise UsageError(f"retries must be a whole number that is not negative; got {retries!r}")
         while True:
             aggregate = yield from self._load_gen(id)
-            result = change(aggregate)
+            with editing(aggregate):
+                result = change(aggregate)
             if inspect.iscoroutine(result):
                 result.close()
                 raise FlavourError(
@@ -269,13 +319,16 @@ class Aggregates(_AggregatesBase[A]):
         If the block raises an exception, nothing is appended. `metadata` is stored with each event.
 
         Raises:
+            UsageError: The recorded events do not give the state that the block has left, as after a plain assignment
+                or a random value in an event method. Nothing was changed.
             VersionConflict: Another event was appended after the block started. Nothing was changed.
             CommitTimeout, LeadershipLost: The events may have been appended, or may still be. Read the aggregate again
                 to find out.
         """
         id = _id_as_text(id)
         aggregate = self._shard(id).run(self._load_gen(id), "aggregates.load")
-        yield aggregate
+        with editing(aggregate):
+            yield aggregate
         self._shard(id).run(self._save_gen(aggregate, metadata), "aggregates.save")
 
     def update(
@@ -293,7 +346,8 @@ class Aggregates(_AggregatesBase[A]):
         therefore have no other side effects.
 
         Raises:
-            UsageError: `retries` is negative or not an integer. Nothing was changed.
+            UsageError: `retries` is negative or not an integer, or the events do not give the state, as in `edit`.
+                Nothing was changed.
             VersionConflict: Every attempt ended in a conflict. Nothing was changed.
             CommitTimeout, LeadershipLost: The outcome is unknown, as in `edit`. These errors are not retried.
         """
@@ -316,7 +370,8 @@ class AsyncAggregates(_AggregatesBase[A]):
         """Load an aggregate for an `async with` block, and append the events that it records. See `Aggregates.edit`."""
         id = _id_as_text(id)
         aggregate = await self._shard(id).arun(self._load_gen(id), "aggregates.load")
-        yield aggregate
+        with editing(aggregate):
+            yield aggregate
         await self._shard(id).arun(self._save_gen(aggregate, metadata), "aggregates.save")
 
     async def update(
@@ -330,6 +385,10 @@ class AsyncAggregates(_AggregatesBase[A]):
         """Load an aggregate, pass it to the plain function `change`, and append the events. See `Aggregates.update`."""
         id = _id_as_text(id)
         return await self._shard(id).arun(self._update_gen(id, change, retries, metadata), "aggregates.update")
+
+
+def _after(checkpoint: _Checkpoint, events: list[RecordedEvent]) -> list[RecordedEvent]:
+    return [event for event in events if event.version > checkpoint.event.version]
 
 
 def _id_as_text(id: object) -> str:
@@ -348,23 +407,3 @@ def _fits_in_one_append(events: list[NewEvent]) -> bool:
     limits = Limits()
     size_bytes = sum(len(event.data) for event in events)
     return len(events) <= limits.append_events_max and size_bytes <= limits.entry_size_bytes_max // 2
-
-
-def _copy(aggregate: A) -> A:
-    """
-    Return a deep copy of `aggregate`.
-
-    Lists and dicts of immutable items are copied directly, because `deepcopy` is slow.
-    """
-    # `deepcopy` takes the objects in its memo as already copied.
-    memo = {id(value): value.copy() for value in vars(aggregate).values() if _is_flat(value)}
-    return deepcopy(aggregate, memo)
-
-
-def _is_flat(value: Any) -> bool:
-    """Return True if `value` is a list or dict that contains only immutable items."""
-    if type(value) is list:
-        return _IMMUTABLE.issuperset(map(type, value))
-    if type(value) is dict:
-        return _IMMUTABLE.issuperset(map(type, chain(value, value.values())))
-    return False

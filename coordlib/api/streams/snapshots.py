@@ -1,8 +1,8 @@
 """
 Snapshots of aggregates, which save a repository from replaying a long stream of events.
 
-A *snapshot* is a special event in an aggregate's stream which holds the state so far. `aggregates` decides when to
-write one.
+A *snapshot* is a special event in an aggregate's stream which holds the state so far. `repositories` decides when to
+write one, and when to load one.
 
 A snapshot is only used if it reproduces exactly the state that replaying the events would. The state is encoded like a
 typed map value (see `value_types`), which only guarantees an *equal* value after decoding. That is not enough, because
@@ -33,8 +33,9 @@ from coordlib.api.encoding.codec import decode_value, encode_value
 from coordlib.api.encoding.hints import field_names
 from coordlib.api.encoding.unfit import Unfit
 from coordlib.api.encoding.value_types import TypedCodec, describe
+from coordlib.api.streams.aggregates import SNAPSHOT
 from coordlib.api.streams.event_methods import EventMethod
-from coordlib.api.streams.events import RecordedEvent
+from coordlib.api.streams.events import NewEvent, RecordedEvent
 from coordlib.cbor import CBORError
 from coordlib.errors import UsageError
 
@@ -47,13 +48,14 @@ class Snapshots:
 
     Args:
         kind: The aggregate class.
-        schema: The version number that the application has given the class. Snapshots of other versions are ignored.
+        schema: The version number that the application has given the class, or None, which is stored as 1. Snapshots of
+            other versions are ignored.
         methods: The methods of the class that apply events, by the name of the event's type.
     """
 
-    def __init__(self, kind: type, schema: int, methods: Mapping[str, EventMethod[Any]]) -> None:
+    def __init__(self, kind: type, schema: int | None, methods: Mapping[str, EventMethod[Any]]) -> None:
         self._kind = kind
-        self._schema = schema
+        self._schema = 1 if schema is None else schema
         self._methods = methods
         self._codec = TypedCodec(kind)
 
@@ -64,9 +66,9 @@ class Snapshots:
         upcast = sorted((name, method.type.schema) for name, method in self._methods.items() if method.type.schema > 1)
         return blake2b(ascii((describe(self._kind), upcast)).encode(), digest_size=16).digest()
 
-    def write(self, aggregate: object) -> bytes:
+    def write(self, aggregate: object) -> NewEvent:
         """
-        Encode the state of `aggregate` as the data of a snapshot event.
+        Encode the state of `aggregate` as a snapshot event.
 
         Raises:
             UsageError: The state cannot be stored, is too large, or would not be restored exactly.
@@ -89,7 +91,8 @@ class Snapshots:
                 _reorder(restored, order)  # so that both walks visit the items in the same order
         if not any(orders):
             orders = []
-        return encode_value({"class": self._class_hash, "state": state, "orders": orders})
+        data = encode_value({"class": self._class_hash, "state": state, "orders": orders})
+        return NewEvent(SNAPSHOT, data, self._schema)
 
     def read(self, event: RecordedEvent) -> Any:
         """Return the aggregate stored in a snapshot event, or None if another version of the class wrote it."""

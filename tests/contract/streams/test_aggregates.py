@@ -318,14 +318,14 @@ def test_an_edit_conflicts_with_a_delete(
 
 def test_a_snapshot_is_ignored_if_the_type_of_a_field_has_changed(cluster: coordlib.Cluster) -> None:
 
-    class Before(coordlib.Aggregate, category="tally"):
+    class Before(coordlib.Aggregate, category="tally", schema=1):
         marks: int = field(default=0, init=False)
 
         @coordlib.event
         def marked(self) -> None:
             self.marks += 1
 
-    class After(coordlib.Aggregate, category="tally"):
+    class After(coordlib.Aggregate, category="tally", schema=1):
         marks: str = ""
 
         @coordlib.event
@@ -343,7 +343,7 @@ def test_snapshots_are_ignored_after_a_field_is_added_or_the_schema_changes(clus
     cluster.aggregates(Account, snapshot_every=10).update("alice", lambda a: a.deposited(1))
     assert events_of(cluster)[15].type == "$snapshot"
 
-    class Counted(Account, category="Account"):
+    class Counted(Account, category="Account", schema=1):
         count: int = 0
 
         @coordlib.event("Account.deposited")
@@ -394,7 +394,7 @@ class Table:
     seats: dict[int, str] = field(default_factory=dict)
 
 
-class Hall(Aggregate):
+class Hall(Aggregate, schema=1):
     tables: dict[str, Table] = field(default_factory=dict)
     counts: dict[str, int] = field(default_factory=dict)
     spare: Table | None = None
