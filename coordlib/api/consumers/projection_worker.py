@@ -7,6 +7,9 @@ lock. Each shard numbers its own events, so positions are compared with function
 If there is a view, it changes in the same transaction as the checkpoint, so each event is applied exactly once. The
 lock then only avoids duplicate work: a process that has unknowingly lost the lock finds an unexpected checkpoint and
 changes nothing. Without a view, the checkpoint is stored after the handler has returned, so a handler may be repeated.
+
+If the workers have different handlers, `interests` decides which of them may hold the lock, and `handled_types` stops
+one whose view has skipped events that it handles.
 """
 
 from __future__ import annotations
@@ -20,13 +23,14 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from coordlib.api.base import ensure_running
+from coordlib.api.consumers.handled_types import record_types
 from coordlib.api.consumers.handlers import call
-from coordlib.api.consumers.interests import Interest, PublishedInterest
+from coordlib.api.consumers.interests import Interest
 from coordlib.api.consumers.tables import Checkpoint
 from coordlib.api.consumers.view_checks import check_has_first_events, check_not_ahead, resume_position
 from coordlib.api.consumers.views import ProjectionSpec, View
 from coordlib.api.consumers.worker import Warn
-from coordlib.api.feeds.positions import latest, reaches
+from coordlib.api.feeds.positions import distance, latest, reaches
 from coordlib.api.locks.acquisition import Acquisition, FindHolds
 from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import Lock
@@ -57,6 +61,9 @@ GROWTH_AFTER_FAILURE: Final = 1.1
 IDLE_CHECKPOINT_SECONDS: Final = 1.0
 """The interval at which the position is stored while the projection only encounters events that it ignores."""
 
+INTERESTS_SECONDS: Final = 0.5
+"""The interval at which a worker checks whether it must stand aside, unless it is about to skip events."""
+
 LIVE_SECONDS: Final = 1.0
 """
 The largest delay at which a view counts as having caught up. While events keep arriving, it never does so completely.
@@ -79,6 +86,7 @@ class _Tenure(NamedTuple):
     grant: Grant
     view: View
     subscription: BatchSubscription
+    labels: frozenset[str]  # the types that `record_types` has recorded
 
 
 def _no_change(*_: object) -> None:
@@ -110,11 +118,9 @@ class ProjectionWorker:
         self._node = projection.node
         self._streams = ReplicatedStreams(projection.node)
         internal_name = f"coordlib.projection.{projection.name}"
-        self._interest = PublishedInterest(
-            Interest(f"projection {projection.name!r}", projection.handlers.labels),
-            KeyPrefix(projection.shard, "consumers", internal_name),
-            projection.map_name,
-        )
+        interests = KeyPrefix(projection.shard, "consumers", internal_name)
+        self._interest = Interest(projection.name, projection.handlers.labels, interests, projection.map_name)
+        self._interests_read_at = -math.inf
 
         # The lock, and what the worker has while it holds the lock.
         self._lock = Lock(lock_spec(projection.shard, internal_name), self._new_acquisition)
@@ -189,8 +195,7 @@ class ProjectionWorker:
             if self._tenure is None:
                 self._tenure = self._take_over()
             if self._tenure is not None and not self.is_stopped:
-                grant, view, subscription = self._tenure
-                self._apply_next(grant, view, subscription)
+                self._apply_next(self._tenure)
         except BaseException:
             # A commit may have succeeded despite the error, so the next round must read the checkpoint again.
             self._give_up_lock()
@@ -201,13 +206,25 @@ class ProjectionWorker:
     # -- taking over the work
 
     def _take_over(self) -> _Tenure | None:
-        """Prepare to apply events, or return None if another process holds the projection's lock."""
+        """Prepare to apply events, or return None if the work is up to another process."""
+        if not self._is_leading():
+            self.failure = None
+            time.sleep(INTERESTS_SECONDS)
+            return None
         grant = self._acquire_lock()
         if grant is None:
             return None
+        if not self._is_leading():  # a newer worker has started during the wait
+            self._give_up_lock()
+            return None
+        labels = frozenset(self._projection.handlers.labels)
         view = self._open_view()
-        subscription = self._check_and_subscribe(grant, view)
-        return _Tenure(grant, view, subscription)
+        subscription = self._check_and_subscribe(grant, view, labels)
+        return _Tenure(grant, view, subscription, labels)
+
+    def _is_leading(self) -> bool:
+        self._interests_read_at = time.monotonic()
+        return self._node.run(self._interest.is_leading_gen())
 
     def _acquire_lock(self) -> Grant | None:
         """Wait for the projection's lock and return the grant, or become a standby and return None."""
@@ -233,7 +250,7 @@ class ProjectionWorker:
             self.failure = None  # the checkpoint has moved, so the event that failed may no longer be the next one
         return view
 
-    def _check_and_subscribe(self, grant: Grant, view: View) -> BatchSubscription:
+    def _check_and_subscribe(self, grant: Grant, view: View, labels: frozenset[str]) -> BatchSubscription:
         """Subscribe to the events after the checkpoint. Raise if the view cannot continue there (see `view_checks`)."""
         projection = self._projection
         checkpoint = self._checkpoint
@@ -243,16 +260,23 @@ class ProjectionWorker:
         will_go_live = projection.on_live is not None and not checkpoint.is_live
         needs_all_events = will_go_live and not projection.accept_dropped
         check_has_first_events(projection, checkpoint, grant, needs_all_events=needs_all_events)
+        record_types(projection, labels, checkpoint.position, grant)
         types = projection.handlers.types
         # With `is_whole`, reading from position 0 raises if the first events have been dropped, and does not skip them.
         return BatchSubscription(self._node, after, types, category=None, is_whole=needs_all_events)
 
     # -- applying events
 
-    def _apply_next(self, grant: Grant, view: View, subscription: BatchSubscription) -> None:
+    def _apply_next(self, tenure: _Tenure) -> None:
         """Apply one batch, first fetching events if none are left. If none remain afterwards, update the checkpoint."""
+        grant, view, subscription, labels = tenure
         if not self._events:
+            fetched_after = subscription.position
             self._events = self._node.run(subscription.batch_gen())
+            has_skipped = distance(fetched_after, subscription.position) > len(self._events)
+            if not self.is_stopped and not self._may_continue(labels, has_skipped=has_skipped):
+                self._give_up_lock()
+                return
         self.is_busy = bool(self._events)
         if self._events and not self.is_stopped:
             is_applied = self._apply_batch(grant, view, subscription.position)
@@ -260,6 +284,13 @@ class ProjectionWorker:
                 return
         if not self._events and not self.is_stopped:
             self._go_live_or_checkpoint(grant, view, subscription.position)
+
+    def _may_continue(self, labels: frozenset[str], *, has_skipped: bool) -> bool:
+        """Return False if the events that have just been fetched must be left to another worker, or another tenure."""
+        if labels != frozenset(self._projection.handlers.labels):  # a subclass of an aggregate has been imported
+            return False
+        is_check_due = has_skipped or time.monotonic() - self._interests_read_at > INTERESTS_SECONDS
+        return not is_check_due or self._is_leading()
 
     def _go_live_or_checkpoint(self, grant: Grant, view: View, position: int) -> None:
         """
@@ -301,8 +332,15 @@ class ProjectionWorker:
 
     def _advance(self, grant: Grant, view: View, checkpoint: Checkpoint, change: Callable[..., object]) -> None:
         """Call `change` to update the view, and store the new `checkpoint`."""
+
+        def change_if_held(*target: Any) -> None:
+            # A successor may have other handlers, so it must know the final checkpoint. If it gets the lock after this
+            # check, either its `View.prepare` waits for this commit, or the guard of the checkpoint prevents it.
+            grant.ensure_held()
+            change(*target)
+
         with like_a_request():  # frameworks such as Django manage their connections as they do around a request
-            view.advance(self._checkpoint, checkpoint, change, grant)
+            view.advance(self._checkpoint, checkpoint, change_if_held, grant)
         self._checkpoint = checkpoint
         self.current = None
 

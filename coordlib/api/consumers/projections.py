@@ -156,9 +156,12 @@ class Projection(_ProjectionBase, ThreadRunner):
         cluster.projection("totals", {"Paid": count_payment}, into=totals).run()
 
     Any number of processes may run the same projection. One of them does the work, and another takes over when it
-    stops. That process skips the events for which it has no handler, so all of them need the same handlers. If a
-    handler raises an exception, the view stays at the previous event and the failed event is retried with increasing
-    delays.
+    stops. If a handler raises an exception, the view stays at the previous event and the failed event is retried with
+    increasing delays.
+
+    In a rolling deployment, a worker leaves the work to one that has additional handlers. If the view has already
+    skipped events of such a type, the projection stops and reports that in `error`, until the view is rebuilt or the
+    projection is started with `accept_dropped=True`.
     """
 
     def position(self) -> int:

@@ -240,6 +240,9 @@ class DatabaseView:
         """Add the checkpoint row `name`, at position 0 and not live."""
         self._execute(f"INSERT INTO coordlib_projections VALUES ('{name}', 0, 0)")
 
+    def _lock_first_row(self) -> None:
+        self._execute(f"UPDATE coordlib_projections SET is_live = is_live WHERE name = '{self._name}'")
+
     def _select_rows(self) -> dict[int, Checkpoint]:
         """
         Read the projection's checkpoint rows, and return them by shard index.
@@ -275,14 +278,15 @@ class DatabaseView:
         return Checkpoint(position, rows[0].is_live)
 
     def prepare(self) -> None:
-        """Create the checkpoint table and the projection's row for shard 0, if they are missing."""
+        """Create the checkpoint table and the projection's row for shard 0 if they are missing, and lock that row."""
         rows = self._read_rows()
         if rows is None:
             self._create_table()
             rows = {}
-        if 0 in rows:
-            return
         with self._transaction():
+            if 0 in rows:
+                self._lock_first_row()  # waits for a batch of the previous worker
+                return
             self._insert_row(self._name)
             # An operator rebuilds a view by deleting its row for shard 0. The other shards must start again too.
             for shard in rows:
@@ -320,8 +324,7 @@ class DatabaseView:
         old_first_row = Checkpoint(first_before, before.is_live)
         new_first_row = Checkpoint(first_after, after.is_live)
         if old_first_row == new_first_row:
-            # Only lock the row. `_move_row` would fail, because MariaDB reports that no row was updated.
-            self._execute(f"UPDATE coordlib_projections SET is_live = is_live WHERE name = '{self._name}'")
+            self._lock_first_row()  # `_move_row` would fail, because MariaDB reports that no row was updated
         else:
             self._move_row(self._name, old_first_row, new_first_row)
         for shard, (old_part, new_part) in enumerate(parts[1:], start=1):

@@ -44,7 +44,7 @@ class View(Protocol):
         """Return the stored checkpoint, or one at position 0 if there is none."""
 
     def prepare(self) -> None:
-        """Create any storage that `advance` needs."""
+        """Create any storage that `advance` needs, and wait for any `advance` that has called its `change`."""
 
     def advance(self, before: Checkpoint, after: Checkpoint, change: Callable[..., object], grant: Grant) -> None:
         """
@@ -86,7 +86,7 @@ class MapView:
         return Checkpoint(int(position), bool(is_live))  # `storable` makes a str of a position beyond 64 bits
 
     def prepare(self) -> None:
-        """Do nothing, because a map needs no preparation."""
+        """Do nothing, because the guard of a write keeps an earlier holder out."""
 
     def advance(self, before: Checkpoint, after: Checkpoint, change: Callable[..., object], grant: Grant) -> None:
         with new_transaction(Transaction, root_of(self._node), self._options):
@@ -108,7 +108,6 @@ class NoView(MapView):
     batch_events = 1
 
     def advance(self, before: Checkpoint, after: Checkpoint, change: Callable[..., object], grant: Grant) -> None:
-        grant.ensure_held()
         change()
         self._checkpoints.put(self._key, [storable(after.position), after.is_live], guard=grant)
 
@@ -122,7 +121,7 @@ class ProjectionSpec(NamedTuple):
     handlers: Handlers
     into: Map | Callable[[], Any] | None  # a map, a function that connects to a database, or None for no view
     on_live: Handler | None  # called once, when the view has caught up
-    accept_dropped: bool  # whether the view may go live although the first events were dropped before it read them
+    accept_dropped: bool  # whether the view may lack events that were dropped before it began, or that it has skipped
     options: Options  # for the transactions that change the view
 
     @property

@@ -154,7 +154,7 @@ class _Comparison:
             self._open.remove(pair)
 
     def _parts(self, one: Any, other: Any) -> Difference | None:
-        kind: Any = type(one)
+        kind = type(one)
         if kind is not type(other):
             is_same = _is_equal(one, other)
         elif issubclass(kind, (list, tuple, deque)):
@@ -163,7 +163,7 @@ class _Comparison:
             return self._dicts(one, other)
         elif issubclass(kind, (set, frozenset)):
             is_same = self._are_same_sets(one, other)
-        elif field_names(kind) is not None or kind.__eq__ is object.__eq__:
+        elif field_names(kind) is not None or _is_compared_by_identity(kind):
             return self._objects(one, other)
         else:
             is_same = _is_equal(one, other)
@@ -215,6 +215,10 @@ class _Comparison:
             if difference and not _is_cache(type(one), name):
                 return difference.within(f".{name}")
         return None
+
+
+def _is_compared_by_identity(kind: Any) -> bool:
+    return kind.__eq__ is object.__eq__
 
 
 def _is_equal(one: Any, other: Any) -> bool:

@@ -117,7 +117,6 @@ def test_an_edit_is_refused_if_its_events_do_not_give_its_state(cluster: coordli
     assert (repr(cached), cached.version) == (repr(Cart(total=CACHE_AFTER_EVENTS)), CACHE_AFTER_EVENTS)
 
 
-@pytest.mark.refused_on("shards")
 def test_a_refused_edit_adds_nothing_to_its_transaction(cluster: coordlib.Cluster) -> None:
     carts = cluster.aggregates(Cart)
     with cluster.transaction():

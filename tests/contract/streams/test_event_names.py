@@ -217,14 +217,14 @@ def test_a_reader_that_names_a_stream_without_an_aggregate_gets_its_inherited_ev
     assert [call.args[0].position for call in handler.call_args_list] == [position, position]
 
 
-def test_workers_that_know_different_subclasses_warn(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_projection_is_left_to_the_worker_that_knows_more_subclasses(caplog: pytest.LogCaptureFixture) -> None:
     old = aggregate_class("shop", "Receipt", Paper)
     new = aggregate_class("shop", "Receipt", Paper)
     aggregate_class("shop", "GiftReceipt", new)
     with (
         coordlib.local() as cluster,
-        cluster.consumer_group("papers", {old.voided: print}),
-        cluster.consumer_group("papers", {new.voided: print}),
+        cluster.projection("papers", {old.voided: print}),
+        cluster.projection("papers", {new.voided: print}),
     ):
         until(lambda: "has no handler for ['Paper.voided in GiftReceipt']" in caplog.text)
 
