@@ -8,6 +8,7 @@ import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 
 import pytest
 
@@ -279,3 +280,42 @@ def test_streams_are_held_and_resumed_on_every_shard():
         is_down.clear()
         worker.until(lambda: worker.group.lag() == 0)
     assert list(handled.values()) == [[1, 2, 3]] * 6
+
+
+@pytest.mark.slow
+@pytest.mark.coordlib(seeds=3, faults="all", session_ttl=3)
+def test_no_event_is_lost_or_overtaken_under_faults_an_outage_and_different_handlers(coordlib_sim):
+    is_open, is_down = [True], [True]
+    appended, handled = set(), {}
+
+    def handle(event):
+        if is_down and event.position % 3 == 0:
+            raise OSError("down")
+        handled.setdefault(event.position, event)
+
+    def work(cluster, types):
+        with cluster.consumer_group("mails", dict.fromkeys(types, handle), retry_delay=0.001) as group:
+            while is_open or appended - handled.keys():
+                if is_open and group._latest_worker.has_recorded_types:
+                    stream = cluster.stream(f"order-{len(appended) % 7}")
+                    appended.add(stream.append((types[len(appended) % 2], {})).position)
+                for parked in group.parked()[:1]:
+                    with suppress(OSError, coordlib.KeyMissing, coordlib.UsageError):
+                        group.replay(parked.position)
+                time.sleep(0.3)
+
+    types_by_host = {"n1": ["Paid", "Refunded"], "n2": ["Paid", "Shipped"], "worker": ["Paid", "Paid"]}
+    workers = [
+        coordlib_sim.start(host, partial(work, types=types), restart_on=(coordlib.CoordError,))
+        for host, types in types_by_host.items()
+    ]
+    coordlib_sim.run(seconds=15)
+    is_down.clear()
+    coordlib_sim.run(seconds=10)
+    coordlib_sim.heal()
+    is_open.clear()
+    coordlib_sim.run_until(lambda: all(worker.is_done for worker in workers), seconds=200)
+    assert appended <= handled.keys()
+    for order in range(7):
+        versions = [event.version for event in handled.values() if event.stream == f"order-{order}"]
+        assert versions == list(range(1, len(versions) + 1))

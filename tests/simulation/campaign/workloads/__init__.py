@@ -89,7 +89,7 @@ SOMETIMES: Final[dict[str, str]] = {
     "cancelled_operation": "a task was cancelled during its operation",
     "cas_failed": "a compare-and-set found another value",
     "consumer_gave_up_partition": "a worker of a consumer group gave a partition to a new one",
-    "consumer_held_stream": "a partition of a consumer group continued while one of its streams was held",
+    "consumer_resumed_stream": "a consumer group handled an event of a stream that it had held",
     "consumer_repeated": "a consumer group handled an event again, because it was not acknowledged",
     "consumer_replayed": "a parked event was handled later",
     "error_commit-timeout": "a request timed out after it was sent",

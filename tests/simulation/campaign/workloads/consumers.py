@@ -163,6 +163,8 @@ class Consumers:
         yield from self._succeed_gen(worker, event)
 
     def _succeed_gen(self, worker: Worker, event: Event) -> OpGen[None]:
+        if self._env.contents.value(*self._group(worker)._keys.holds.place(str(event.position))) is not None:
+            self._env.marks.hit("consumer_resumed_stream")
         if self._attempts is None:
             self._overtaken += [at for at, stream in self._unhandled(event.position - 1) if stream == event.stream]
         if event.position % 5 == 0 and not self._env.is_stopped:
@@ -188,9 +190,7 @@ class Consumers:
                 or (hold.position == at and hold.status is not HoldStatus.DONE)
                 for hold in holds
             )
-            if is_held:
-                self._env.marks.hit("consumer_held_stream")
-            elif contents.value(*keys.parked.place(str(at))) is None:
+            if not is_held and contents.value(*keys.parked.place(str(at))) is None:
                 self._skipped.append(at)
 
     def _unhandled(self, up_to: int) -> list[tuple[int, str]]:
