@@ -31,6 +31,7 @@ from coordlib.api.consumers.held_streams import ATTEMPTS_IN_PLACE, WORKER_DIED, 
 from coordlib.api.consumers.worker import Warn
 from coordlib.api.feeds.positions import earliest, index_of, just_before, latest, part_of, reaches
 from coordlib.api.recipes.groups import Roster
+from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.events import Event
 from coordlib.api.streams.subscriptions import BatchSubscription
 from coordlib.errors import RevisionCompacted
@@ -220,6 +221,7 @@ class GroupWorker:
                 yield Pause(ROUND_MS / 1000)
                 return
             events = yield from self._fetch_gen(ready, until_ms=min([end_ms, resume_ms, *blocked.values()]))
+            yield from self._check_first_events_gen(ready)
             end_ms = min(end_ms, self._clock() + ROUND_MS)
             is_page_complete = yield from self._process_page_gen(events, owned, ready, end_ms)
 
@@ -300,6 +302,17 @@ class GroupWorker:
             self._warn("has handled events that were lost in a restore, and continues with the new ones", error)
             self._subscription.seek(resume_after)
             return []
+
+    def _check_first_events_gen(self, partitions: list[str]) -> OpGen[None]:
+        """Raise if a failing event has been dropped and was the first of its shard, which a fetch does not report."""
+        for partition in partitions:
+            progress = self._claims.progress[partition]
+            for position in progress.attempts:
+                if just_before(position) == 0 and not progress.is_done(position):
+                    dropped_up_to = yield from ReplicatedStreams(self._group.keys.node).dropped_gen()
+                    if reaches(dropped_up_to, position):
+                        text = f"the event at position {position} has not been handled, but is no longer kept"
+                        raise RevisionCompacted(text, revision=0, oldest=dropped_up_to + 1)
 
     def _is_argument_lost(self, since: int, resume_after: int) -> bool:
         """Return True if the lost part of the position `since` comes from the group's argument `after`."""

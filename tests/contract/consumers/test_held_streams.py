@@ -143,6 +143,17 @@ def test_a_stream_whose_held_events_are_dropped_stops_until_the_loss_is_discarde
     assert worker.handled == [passed, kept, kept - 1]
 
 
+def test_a_group_that_fails_at_the_very_first_event_notices_when_that_is_dropped():
+    with coordlib.local() as cluster:
+        worker = ManualWorker(cluster, "one", failing_at({1}))
+        pay(cluster, 1)
+        worker.until(lambda: worker.worker.failure)
+        cluster.admin.keep_events(count=1)
+        pay(cluster, 1)
+        with pytest.raises(coordlib.RevisionCompacted):
+            worker.until(lambda: worker.handled)
+
+
 @stepped
 def test_deleting_a_held_stream_ends_its_hold(cluster, base):
     worker, _bad = hold_first_of(cluster, base, 1, 1)
