@@ -146,6 +146,11 @@ class ProjectionWorker:
         return None if tenure is None else tenure.subscription
 
     @property
+    def is_announced(self) -> bool:
+        """True once the other workers can see which types this one handles."""
+        return self._interest.is_announced
+
+    @property
     def position(self) -> int | None:
         """The position of the view, or None unless this worker holds the lock."""
         tenure = self._tenure

@@ -169,7 +169,6 @@ def test_a_rolling_deployment_loses_no_event(
             assert worker.wait(sales.append("Paid"))
             time.sleep(3)
             with sales.worker(second):
-                time.sleep(0.05)
                 for _ in range(10):
                     assert worker.wait(sales.append("Refunded", "Paid"))
                 time.sleep(3)
