@@ -65,7 +65,7 @@ _POSITION_MAPS: Final[dict[bytes, Callable[[str], str]]] = {
     # Each key starts with the consumer's name. A projection appears under "coordlib.projection.NAME".
     b"coordlib.consumers": lambda key: name_in(key.removeprefix(HOLDS_SECTION)).removeprefix("coordlib.projection."),
     # The keys have the forms "NAME", "NAME@VIEW", "whole:NAME@MAP" and "types:NAME@MAP".
-    b"coordlib.projections": lambda key: key.partition("@")[0].rpartition(":")[2],
+    b"coordlib.projections": lambda key: key.removeprefix("whole:").removeprefix("types:").partition("@")[0],
 }
 """The maps that hold the positions of consumers, each with a function that returns the consumer's name for a key."""
 

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from coordlib.api.consumers.group_state import TYPES, WORKER_PREFIX, GroupKeys, GroupSpec
 from coordlib.api.encoding.codec import decode_value, encode_value
-from coordlib.api.streams.selection import Selection
+from coordlib.api.streams.selection import Selection, split_label
 from coordlib.errors import ConditionFailed, UsageError
 from coordlib.operations.request import OpGen
 
@@ -72,10 +72,8 @@ class WorkerTypes:
         names = self._selection.names
         if category is not None:
             return (HandledType(name, category) for name in names if self.handles(name, category))
-        # The label of an inherited event has the form "<name> in <category>".
-        inherited = (label.rsplit(" in ", 1) for label in self._selection.labels if label not in names)
-        everywhere = (HandledType(label, None) for label in self._selection.labels if label in names)
-        return [*everywhere, *map(HandledType._make, inherited)]
+        labels = self._selection.labels
+        return (HandledType(label, None) if label in names else HandledType(*split_label(label)) for label in labels)
 
     def compare(self, recorded: Set[HandledType]) -> None:
         """Find out which of the `recorded` types are `missing`."""

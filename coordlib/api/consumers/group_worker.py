@@ -71,7 +71,7 @@ class GroupWorker:
         is_busy: True while `Cluster.close` has to wait for this worker. It is set before the last check of
             `is_stopped`, so that a concurrent `close` either waits for the handler or prevents the call.
         is_stopped: True once `stop` has been called.
-        has_recorded_types: True once the other workers can no longer pass events of this worker's types.
+        is_announced: True once the other workers can no longer pass events of this worker's types.
     """
 
     def __init__(self, group: GroupSpec, unique: str, warn: Warn) -> None:
@@ -79,7 +79,7 @@ class GroupWorker:
         self.failure: Exception | None = None
         self.is_busy = False
         self.is_stopped = False
-        self.has_recorded_types = False
+        self.is_announced = False
         self._group = group
         self._warn = warn
         self._clock = group.keys.node.clock
@@ -152,7 +152,7 @@ class GroupWorker:
             is_stored = yield from self._claims.store_types_gen(encode_types(recorded | types.own))
             if not is_stored:
                 return False
-        self.has_recorded_types = True
+        self.is_announced = True
         missing_before = types.missing
         types.compare(recorded)
         if types.missing != missing_before:

@@ -8,7 +8,7 @@ If there is a view, it changes in the same transaction as the checkpoint, so eac
 lock then only avoids duplicate work: a process that has unknowingly lost the lock finds an unexpected checkpoint and
 changes nothing. Without a view, the checkpoint is stored after the handler has returned, so a handler may be repeated.
 
-If the workers have different handlers, `interests` decides which of them may hold the lock, and `handled_types` stops
+If the workers have different handlers, `interests` decides which of them may hold the lock, and `view_types` stops
 one whose view has skipped events that it handles.
 """
 
@@ -23,11 +23,11 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from coordlib.api.base import ensure_running
-from coordlib.api.consumers.handled_types import record_types
 from coordlib.api.consumers.handlers import call
 from coordlib.api.consumers.interests import Interest
 from coordlib.api.consumers.tables import Checkpoint
 from coordlib.api.consumers.view_checks import check_has_first_events, check_not_ahead, resume_position
+from coordlib.api.consumers.view_types import record_types
 from coordlib.api.consumers.views import ProjectionSpec, View
 from coordlib.api.consumers.worker import Warn
 from coordlib.api.feeds.positions import distance, latest, reaches

@@ -32,8 +32,7 @@ from coordlib.api.routing import root_of, shard_for
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.transactions.options import Options
 from coordlib.errors import FlavourError, UsageError
-from coordlib.operations.request import Do, OpGen, Pause, run
-from coordlib.operations.tasks import arun
+from coordlib.operations.request import Do, OpGen
 
 __all__ = ["AsyncProjection", "Projection"]
 
@@ -43,15 +42,11 @@ POLL_SECONDS: Final = 0.01
 POLL_MS_MAX: Final = 500
 """How long `Projection.wait` uses one connection to the view, before it opens the next."""
 
-START_MS: Final = 1000
-"""How long `Projection.start` waits for the worker to announce its types."""
-
 
 class _ProjectionBase(Runner):
     """The base class of `Projection` and `AsyncProjection`. See `Cluster.projection` for the arguments."""
 
     _kind = "projection"
-    _latest_worker: ProjectionWorker
 
     def __init__(
         self,
@@ -92,15 +87,7 @@ class _ProjectionBase(Runner):
         self._blocked_seconds = self._spec.timeout_seconds  # the runner reports a handler that takes longer as hung
 
     def _new_worker(self) -> Worker:
-        self._latest_worker = ProjectionWorker(self._spec, self._warn)
-        return self._latest_worker
-
-    def _wait_for_announcement_gen(self) -> OpGen[None]:
-        """Wait briefly until other workers know the new worker's types, so that the caller can append such events."""
-        worker = self._latest_worker
-        end_ms = self._node.clock() + START_MS
-        while not worker.is_announced and not worker.is_stopped and self._node.clock() < end_ms:
-            yield Pause(0.002)
+        return ProjectionWorker(self._spec, self._warn)
 
     def _work(self, worker: Worker) -> None:
         """Run `worker` until it stops, and make its position available to the metrics in the meantime."""
@@ -177,15 +164,6 @@ class Projection(_ProjectionBase, ThreadRunner):
     projection is started with `accept_dropped=True`.
     """
 
-    def start(self) -> None:
-        """
-        Start a worker on a background thread, which runs until `close` is called. Do nothing if it is already running.
-
-        The call waits for up to a second, until the other workers know which types of events this one handles.
-        """
-        super().start()
-        run(self._node, self._wait_for_announcement_gen())
-
     def position(self) -> int:
         """Return the position up to which all events have been applied to the view. This works in any process."""
         return self._position()
@@ -224,11 +202,6 @@ class AsyncProjection(_ProjectionBase, TaskRunner):
             await in_thread(partial(self._work, worker))
         finally:
             worker.stop()  # cancelling the task does not stop the thread
-
-    async def start(self) -> None:
-        """Start a worker in the background. See `Projection.start`."""
-        await super().start()
-        await arun(self._node, self._wait_for_announcement_gen())
 
     async def position(self) -> int:
         """Return the position up to which all events have been applied to the view. See `Projection.position`."""

@@ -48,6 +48,9 @@ PAUSE_MS_MAX: Final = 30_000
 CHECK_SECONDS: Final = 0.1
 """The interval at which a waiting runner checks whether it should stop."""
 
+ANNOUNCEMENT_MS: Final = 1000
+"""How long `start` waits for the new worker to announce its types."""
+
 
 async def in_thread(function: Callable[[], T]) -> T:
     """
@@ -169,6 +172,12 @@ class Runner:
                 has_ended.set()
                 self._node.run(worker.leave_gen())
 
+    def _wait_for_announcement_gen(self, worker: Worker) -> OpGen[None]:
+        """Wait briefly until the other workers know the types of `worker`, so that the caller can append them."""
+        end_ms = self._node.clock() + ANNOUNCEMENT_MS
+        while not worker.is_announced and not worker.is_stopped and self._node.clock() < end_ms:
+            yield Pause(0.002)
+
     def _round_with_backoff_gen(self, worker: Worker) -> OpGen[None]:
         """Run one round of `worker`. If it fails, log the error and back off."""
         try:
@@ -274,7 +283,8 @@ class ThreadRunner(Runner):
         """
         Start processing events on a background thread until `close` is called.
 
-        Do nothing if it is already running.
+        The call waits for up to a second, until the other workers know which types of events this one handles. It does
+        nothing if the worker is already running.
         """
         if self._thread is not None and self._thread.is_alive() and not self._is_closed:
             return
@@ -285,6 +295,7 @@ class ThreadRunner(Runner):
         name = f"coordlib-{type(self).__name__.lower()}-{self.name}"
         self._thread = DaemonThread(self._work, self._worker, name=name)
         self._thread.start()
+        run(self._node, self._wait_for_announcement_gen(worker))
 
     def close(self) -> None:
         """
@@ -322,18 +333,18 @@ class TaskRunner(Runner, AsyncBlock):
 
     _worker_and_task: tuple[Worker, asyncio.Task[None]] | None = None
 
-    def _ensure_task(self) -> asyncio.Task[None]:
-        """Return the task of the running worker, starting a new worker if there is none."""
+    def _ensure_worker(self) -> tuple[Worker, asyncio.Task[None]]:
+        """Return the running worker and its task, starting a new worker if there is none."""
         if self._worker_and_task is not None:
             worker, task = self._worker_and_task
             if not task.done() and not worker.is_stopped:
-                return task
+                return worker, task
         worker = self._new_worker()
         self._is_closed = False
         # Use an empty context, because the worker must not join the caller's transaction.
         task = asyncio.create_task(self._awork(worker), context=contextvars.Context())
         self._worker_and_task = (worker, task)
-        return task
+        return worker, task
 
     async def _awork(self, worker: Worker) -> None:
         _calling_worker.set(worker)
@@ -347,8 +358,9 @@ class TaskRunner(Runner, AsyncBlock):
                 await self._node.arun(worker.leave_gen())
 
     async def start(self) -> None:
-        """Start processing events in a background task until `close` is called. Do nothing if it is already running."""
-        self._ensure_task()
+        """Start processing events in a background task until `close` is called. The call waits as with threads."""
+        worker, _task = self._ensure_worker()
+        await arun(self._node, self._wait_for_announcement_gen(worker))
 
     async def run(self) -> None:
         """
@@ -357,7 +369,8 @@ class TaskRunner(Runner, AsyncBlock):
         After a cancellation, unfinished events are delivered again later. The call also returns when the cluster object
         is closed, once its work in progress has finished.
         """
-        await self._ensure_task()
+        _worker, task = self._ensure_worker()
+        await task
         # The node's own method for running operations would raise if the cluster object is closed, so bypass it.
         await arun(self._node, self._wait_for_cluster_shutdown_gen())
 

@@ -38,6 +38,10 @@ class Worker(Protocol):
         """True once `stop` has been called."""
 
     @property
+    def is_announced(self) -> bool:
+        """True once the other workers can no longer pass events of this one's types."""
+
+    @property
     def subscription(self) -> BatchSubscription | None:
         """The source of the worker's events, or None while another process does the work."""
 

@@ -29,7 +29,7 @@ from coordlib.api.streams.event_types import category_of, type_of
 from coordlib.api.streams.events import RecordedEvent
 from coordlib.config.model import plain_name
 
-__all__ = ["Selection", "names_and_decoder_of"]
+__all__ = ["Selection", "label_of", "names_and_decoder_of", "split_label"]
 
 T = TypeVar("T")
 
@@ -39,6 +39,17 @@ def _categories_of(kind: type[object]) -> Iterator[str]:
     yield category_of(kind)
     for subclass in kind.__subclasses__():
         yield from _categories_of(subclass)
+
+
+def label_of(name: str, category: str) -> str:
+    """Return the label of the inherited event `name` in the streams of one category. Projections store labels."""
+    return f"{name} in {category}"
+
+
+def split_label(label: str) -> tuple[str, str]:
+    """Return the name and the category that `label_of` has joined."""
+    name, _, category = label.rpartition(" in ")
+    return name, category
 
 
 class _ThroughClass(NamedTuple, Generic[T]):
@@ -76,7 +87,7 @@ class Selection(Generic[T]):
             if name in self._in_any_stream:
                 continue
             for selected_class, _ in by_category.values():
-                labels += [f"{name} in {category}" for category in _categories_of(selected_class)]
+                labels += [label_of(name, category) for category in _categories_of(selected_class)]
         return labels
 
     @property

@@ -307,7 +307,7 @@ def test_no_event_is_lost_or_overtaken_under_faults_an_outage_and_different_hand
     def work(cluster, types):
         with cluster.consumer_group("mails", dict.fromkeys(types, handle), retry_delay=0.001) as group:
             while is_open or appended - handled.keys():
-                if is_open and group._latest_worker.has_recorded_types:
+                if is_open and group._worker.is_announced:
                     stream = cluster.stream(f"order-{len(appended) % 7}")
                     appended.add(stream.append((types[len(appended) % 2], {})).position)
                 for parked in group.parked()[:1]:

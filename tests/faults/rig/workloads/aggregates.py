@@ -32,7 +32,7 @@ CATCH_UP_SECONDS: Final = 60.0
 EXPECTED: Final = (coordlib.DefiniteError, coordlib.IndeterminateError, TimeoutError)
 
 
-class Queue(coordlib.Aggregate):
+class Queue(coordlib.Aggregate, schema=1):
     waiting: dict[str, None] = field(default_factory=dict)
 
     @coordlib.event

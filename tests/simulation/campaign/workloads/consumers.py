@@ -103,7 +103,7 @@ class Consumers:
 
     def _worker(self, worker: Worker, *, may_lack_handler: bool) -> GroupWorker:
         self._workers += 1
-        is_recorded = self._first_worker is not None and self._first_worker.has_recorded_types
+        is_recorded = self._first_worker is not None and self._first_worker.is_announced
         lacks_handler = may_lack_handler and is_recorded and self._workers % 4 == 0
         group = self._group(worker, "Obsolete" if lacks_handler else None)
         kind = _EvictedWorker if self._workers % 3 == 1 else GroupWorker

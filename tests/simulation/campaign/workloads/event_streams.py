@@ -38,7 +38,7 @@ DRAFT: Final = "draft-"  # the prefix of single-event streams, which are the onl
 QUEUE: Final = "Queue-0"
 
 
-class Queue(Aggregate):
+class Queue(Aggregate, schema=1):
     """An aggregate for testing that snapshots preserve the order of dict keys. Its keys are deliberately unsorted."""
 
     waiting: dict[str, int] = field(default_factory=dict)

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Mapping, Set
-from typing import Final
 
 from coordlib.api.consumers.views import CHECKPOINTS_MAP, ProjectionSpec
 from coordlib.api.feeds.positions import earliest, part_of, parts_of, reaches, storable, with_part
@@ -25,13 +24,12 @@ from coordlib.api.maps.map import Map
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.events import Event
 from coordlib.api.streams.reading import ReadingAll
+from coordlib.api.streams.selection import label_of, split_label
 from coordlib.errors import RevisionCompacted, UsageError
 
 __all__ = ["record_types"]
 
 log = logging.getLogger("coordlib")
-
-_IN: Final = " in "  # separates the name from the category in the label of an inherited event
 
 
 def record_types(projection: ProjectionSpec, labels: Set[str], position: int, grant: Grant) -> None:
@@ -85,7 +83,7 @@ def _describe_lack(
         try:
             for event in _events_between(projection, labels, after, position):
                 category, _, _ = event.stream.partition("-")
-                matching = (event.type, f"{event.type}{_IN}{category}")
+                matching = (event.type, label_of(event.type, category))
                 is_included = any(reaches(included_up_to.get(label, 0), event.position) for label in matching)
                 if not is_included and not labels.isdisjoint(matching):
                     return f"a worker without a handler for {event.type!r} has skipped {event!r}"
@@ -96,7 +94,7 @@ def _describe_lack(
 
 def _events_between(projection: ProjectionSpec, labels: Set[str], after: int, up_to: int) -> Iterator[Event]:
     """Yield the events between two positions whose names occur in `labels`, each with the position in its own shard."""
-    names = sorted({*labels, *(label.rpartition(_IN)[0] for label in labels if _IN in label)})
+    names = sorted({*labels, *(split_label(label)[0] for label in labels)} - {""})
     for index, end in enumerate(parts_of(up_to)):
         start = part_of(after, index)
         if start == end:
