@@ -33,7 +33,7 @@ DEMO_EXTRAS := $(addprefix $(VENV)/.extra-,$(DB:postgres=postgresql) $(if $(LOG)
 demo: $(VENV)/.installed-library $(DEMO_EXTRAS) ## Place orders across two services, kill the leader, audit the result
 	@$(PY) $(IMITATION) -m examples.demo --scenes $(SCENES) $(WITH_SHARDS) $(WITH_LOG) $(if $(DB),--db $(DB))
 
-shop: $(DEV) ## Run two web services that share transactions, until Ctrl-C (needs PostgreSQL)
+shop: $(DEV) ## Run two web services that share transactions, until Ctrl-C (needs PostgreSQL and Redis)
 	@$(PY) -m examples.shop
 
 # A broken link is an error. To preview pages while you edit them, run `.venv/bin/mkdocs serve`.
@@ -102,7 +102,7 @@ conditions: $(DEV) ## Find the conditions in a module that no test depends on
 
 ## Real faults
 .PHONY: nemesis kill9 upgrade duplicates bank shop-faults database-crashes database-failovers overload powercuts
-.PHONY: memory-limits systemd
+.PHONY: memory-limits shop-tasks systemd
 
 MINUTES ?= 3
 RIG := $(PY) -m tests.faults.rig
@@ -127,8 +127,11 @@ duplicates: $(DEV) ## Kill, pause and fork processes that mint ids, and check th
 bank: $(DEV) ## Kill and disconnect processes that transfer money (needs PostgreSQL)
 	$(RIG) --minutes $(MINUTES) --workload bank
 
-shop-faults: $(DEV) ## Drop, duplicate and delay the shop's HTTP requests (needs PostgreSQL)
+shop-faults: $(DEV) ## Drop, duplicate and delay the shop's HTTP requests (needs PostgreSQL and Redis)
 	$(RIG) --minutes $(MINUTES) --workload shop
+
+shop-tasks: $(DEV) ## Check that every order gets its task through crashes and outages (needs PostgreSQL and Redis)
+	$(PY) -m tests.faults.shop_tasks $(ARGS)
 
 # Django can use only one driver for each database in a process, so there are two runs of CRASHES crashes each.
 # ARGS="--only MySQL" aims all the crashes and freezes at one server.

@@ -95,6 +95,7 @@ nav:
           - SQLAlchemy: guide/sqlalchemy.md
           - Plain drivers: guide/drivers.md
           - guide/callee.md
+          - A task for every commit: guide/outbox.md
           - guide/services.md
           - guide/writing-a-resource.md
       - In your application:

@@ -4,7 +4,7 @@ Compare an order in examples/shop with other ways to make the same HTTP call and
 The two modules in this package add the alternatives to the shop's services, so that all of them run in the same
 processes:
 
-    orders     the shop's own implementation
+    orders     the shop's own implementation, without its event
     by-hand    both services prepare, and then the caller commits and notifies the callee in a second request;
                with ?etcd=ADDRESS, it first stores its decision there
     plain      each service commits independently

@@ -15,10 +15,15 @@ application = get_wsgi_application()
 views = import_module("shop.inventory.views")  # under the module name that Django uses
 
 
+def reserve(request: Any) -> Any:
+    """Leave out the shop's event, for which the alternatives have no equivalent."""
+    return JsonResponse({}, status=201 if views.take_stock(**json.loads(request.body)) else 409)
+
+
 def prepare(request: Any) -> Any:
     with connection.cursor() as cursor:
         cursor.execute("BEGIN")
-        response = views.reserve(request)
+        response = reserve(request)
         cursor.execute("PREPARE TRANSACTION %s", [str(json.loads(request.body)["order"])])
     return response
 
@@ -29,6 +34,9 @@ def commit(request: Any, name: str) -> Any:
     return JsonResponse({})
 
 
-views.urlpatterns.extend(
-    [path("prepare", prepare), path("commit/<name>", commit), path("plain", transaction.atomic(views.reserve))]
-)
+views.urlpatterns[:] = [
+    path("reservations", reserve),
+    path("prepare", prepare),
+    path("commit/<name>", commit),
+    path("plain", transaction.atomic(reserve)),
+]

@@ -1,4 +1,4 @@
-"""The orders service: FastAPI and SQLAlchemy. As a program, it creates its table."""
+"""The orders service: FastAPI and SQLAlchemy. As a program, it creates its tables."""
 
 import os
 from collections.abc import AsyncIterator
@@ -34,7 +34,12 @@ class Order(Base):
     customer: Mapped[str]
     sku: Mapped[str]
     quantity: Mapped[int]
-    parcel: Mapped[int | None] = mapped_column(index=True)
+
+
+class Parcel(Base):
+    __tablename__ = "parcels"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    order_id: Mapped[int] = mapped_column(unique=True)
 
 
 class NewOrder(BaseModel):

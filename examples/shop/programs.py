@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -16,7 +18,7 @@ from typing import Final
 import httpx
 import psycopg
 
-from coordlib.testing.databases import PostgreSQLServer
+from coordlib.testing.databases import DatabaseServer, PostgreSQLServer, ServerMissing
 from coordlib.testing.ports import free_endpoints, free_port
 
 ROOT: Final = Path(__file__).resolve().parent.parent
@@ -31,7 +33,7 @@ STOP_SECONDS: Final = 40.0
 
 class Program:
     """
-    One of the shop's programs: a web server with its workers, or the shipping worker.
+    One of the shop's programs: a web server with its workers, the relay, or Celery.
 
     Args:
         command: The arguments for `python -m`.
@@ -44,7 +46,7 @@ class Program:
         self.port = port
         self.url = f"http://127.0.0.1:{port}"
         self._command = command.format(port=port)
-        self._variables = variables
+        self.variables = variables
         self.log = log
         self.process: subprocess.Popen[bytes] | None = None
 
@@ -56,7 +58,7 @@ class Program:
             output = stack.enter_context(self.log.open("ab")) if self.log else None
             self.process = subprocess.Popen(
                 ["setpriv", "--pdeathsig", "TERM", sys.executable, "-m", *self._command.split()],
-                env={**inherited, "PYTHONPATH": paths, **self._variables},
+                env={**inherited, "PYTHONPATH": paths, **self.variables},
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
@@ -93,6 +95,31 @@ class Program:
         self.kill()
 
 
+class Broker(DatabaseServer):
+    """A temporary Redis server that writes each task to its disk. `options` are added to its command line."""
+
+    def __init__(self, *options: str) -> None:
+        if shutil.which("redis-server") is None:
+            raise ServerMissing("Redis is not installed: run `apt install redis-server` or `brew install redis`")
+        self._options = ["--port", "0", "--appendonly", "yes", "--appendfsync", "always", *options]
+        super().__init__()
+        self.url = f"redis+socket://{self.socket}"
+
+    @property
+    def socket(self) -> Path:
+        return self.directory / "socket"
+
+    def _create(self) -> None:
+        """Do nothing, because Redis creates its own files."""
+
+    def _command(self) -> list[str]:
+        return [str(shutil.which("redis-server")), "--unixsocket", str(self.socket), *self._options]
+
+    def _is_ready(self) -> bool:
+        with socket.socket(socket.AF_UNIX) as client:
+            return client.connect_ex(str(self.socket)) == 0
+
+
 def database_server() -> PostgreSQLServer:
     return PostgreSQLServer(max_prepared_transactions=100)
 
@@ -113,6 +140,18 @@ def create_databases(server: PostgreSQLServer, stock: Mapping[str, int]) -> None
                 raise RuntimeError(f"{command} failed")
     with psycopg.connect(server.dsn("inventory")) as connection:
         connection.cursor().executemany("INSERT INTO inventory_stock VALUES (%s, %s)", stock.items())
+
+
+@contextmanager
+def celery_worker(server: PostgreSQLServer, broker: Broker, log: Path | None = None) -> Iterator[Program]:
+    """Run the shop's tasks. They need neither the cluster nor Django."""
+    variables = {**database_variables(server), "DJANGO_SETTINGS_MODULE": "", "CELERY_BROKER_URL": broker.url}
+    worker = Program("celery --quiet --app shop.shipping worker --concurrency 2", 0, variables, log)
+    worker.start()
+    try:
+        yield worker
+    finally:
+        worker.stop()
 
 
 @contextmanager

@@ -12,6 +12,7 @@ import pytest
 from django.core.wsgi import get_wsgi_application
 from fastapi.testclient import TestClient
 
+from . import shipping
 from .inventory.coordination import cluster
 from .programs import create_databases, database_server, database_variables
 
@@ -44,13 +45,22 @@ def books(sku: str) -> tuple[int, int]:
     return ordered, available
 
 
-def test_an_order_changes_both_databases_and_is_shipped(shop: TestClient) -> None:
-    from .shipping import ship
+def parcels() -> list[int]:
+    """Relay the events so far, with tasks that run in this process, and return the orders that have a parcel."""
+    shipping.app.conf.task_always_eager = True
+    last = cluster.stream("test").append(("Reached", {}))
+    with cluster.consumer_group("shipping", shipping.HANDLERS) as relay:
+        assert relay.wait(last.position, timeout=60)
+    return [order for (order,) in query("orders", "SELECT order_id FROM parcels")]
 
+
+def test_an_order_changes_both_databases_and_is_shipped_once(shop: TestClient) -> None:
     response = shop.post("/orders", json={"customer": "ada", "sku": "apple", "quantity": 3})
     assert (response.status_code, books("apple")) == (201, (3, 7))
-    with psycopg.connect(dbname="orders") as connection:
-        assert (ship(connection), ship(connection)) == (1, 0)
+    order = int(response.json()["id"])
+    assert parcels() == [order]
+    shipping.ship(order)
+    assert parcels() == [order]
 
 
 def test_an_order_that_is_sold_out_leaves_nothing(shop: TestClient) -> None:
@@ -66,6 +76,8 @@ def test_a_failure_after_the_reservation_takes_it_back(shop: TestClient, monkeyp
         raise RuntimeError("the plums are reserved, but the order fails")
 
     monkeypatch.setitem(inventory.event_hooks, "response", [fail])
+    shipped = parcels()
     response = shop.post("/orders", json={"customer": "ada", "sku": "plum", "quantity": 3})
     assert (response.status_code, books("plum")) == (500, (0, 10))
     assert query("inventory", "SELECT * FROM pg_prepared_xacts") == []
+    assert parcels() == shipped

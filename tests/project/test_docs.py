@@ -48,7 +48,7 @@ SHOP = {
     for path in (ROOT / "examples/shop").glob(pattern)
 }
 OTHER_SYSTEM = re.compile(r"# With (Redis|etcd|Dask|Ray|joblib)\b")
-SERVICE_GUIDES = {ROOT / f"docs/guide/{name}.md" for name in ("django", "sqlalchemy", "drivers")}
+SERVICE_GUIDES = {ROOT / f"docs/guide/{name}.md" for name in ("django", "sqlalchemy", "drivers", "outbox")}
 STARTS_A_SERVER = re.compile(r'fixture\("(conninfo|etcd_url|\w+_server)"\)|PostgreSQLServer\(')
 
 

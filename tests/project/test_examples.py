@@ -191,7 +191,7 @@ def test_the_shop_passes_its_own_tests() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("postgresql_server")
+@pytest.mark.usefixtures("postgresql_server", "redis_socket")
 def test_one_command_starts_the_shop_and_sigterm_stops_it() -> None:
     command = [sys.executable, "-m", "examples.shop"]
     with subprocess.Popen(command, env=environment(), stdout=subprocess.PIPE, text=True) as shop:

@@ -8,16 +8,18 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import httpx
 import psycopg
 import pytest
+from celery import Celery
 
 import coordlib
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.testing.ports import free_port
+from examples.shop.programs import Broker
 from tests.support.database_servers import running
 from tests.support.programs import until
 
@@ -41,6 +43,12 @@ class Order(models.Model):
 
     class Meta:
         db_table = "orders"
+
+class Receipt(models.Model):
+    order_id = models.BigIntegerField(unique=True)
+
+    class Meta:
+        db_table = "receipts"
 """,
         "urls.py": """
 from django.urls import path
@@ -58,10 +66,17 @@ engine = create_engine("postgresql+psycopg:///orders")
 async_engine = create_async_engine(engine.url)
 Session = orm.sessionmaker(engine)
 
-class Order(orm.declarative_base()):
+Base = orm.declarative_base()
+
+class Order(Base):
     __tablename__ = "orders"
     id = Column(BigInteger, primary_key=True)
     cents = Column(BigInteger)
+
+class Receipt(Base):
+    __tablename__ = "receipts"
+    id = Column(BigInteger, primary_key=True)
+    order_id = Column(BigInteger, unique=True)
 """
     },
     "drivers": {},
@@ -97,12 +112,15 @@ class Laptop:
             cursor = connection.execute(sql)
             return cursor.fetchall() if cursor.description else []
 
-    def copy_files(self, page: str, directory: Path) -> None:
-        """Append each block of `page` to the file that its first line names."""
+    def copy_files(self, page: str, directory: Path, section: str = "") -> None:
+        """Append each block of `page`, or of one section, to the file that its first line names."""
         text = (ROOT / page).read_text("utf-8")
+        if section:
+            text = text.split(f"\n## {section}\n")[1].split("\n## ")[0]
         for name, source in re.findall(r"^```python\n# ([\w/]+\.py)[^\n]*\n(.*?)^```", text, re.M | re.S):
             # By default, httpx would give up after 5 s, long before the transaction does.
             patient = re.sub(r"httpx\.\w*Client\(", rf"\g<0>timeout={TIMEOUT_SECONDS}, ", source)
+            (directory / name).parent.mkdir(parents=True, exist_ok=True)
             with (directory / name).open("a") as file:
                 file.write(re.sub("800[01]", lambda found: str(self.ports[found[0]]), patient))
 
@@ -110,6 +128,20 @@ class Laptop:
         return subprocess.run(
             [sys.executable, script], env=self._environment, capture_output=True, text=True, check=False
         )
+
+    @contextmanager
+    def running(self, command: str, directory: Path, **variables: str) -> Iterator[subprocess.Popen[bytes]]:
+        """Run `python -m` with `command`, and append what it prints to the file "output"."""
+        arguments = [sys.executable, "-u", "-m", *command.split()]
+        environment = self._environment | variables
+        with (
+            (directory / "output").open("ab") as log,
+            subprocess.Popen(arguments, cwd=directory, env=environment, stdout=log, stderr=log) as process,
+        ):
+            try:
+                yield process
+            finally:
+                process.terminate()
 
     @contextmanager
     def serving(self, command: str, port: int, directory: Path) -> Iterator[None]:
@@ -167,6 +199,59 @@ def test_the_service_in_a_guide_works_as_a_callee_and_as_a_caller(
         until(lambda: not laptop.query("postgres", "TABLE pg_prepared_xacts"))
 
     assert laptop.query("orders", "TABLE orders") == laptop.query("billing", "TABLE charges") == [(order, 7)]
+
+
+@pytest.mark.parametrize("section", ["Django", "FastAPI"])
+def test_the_recipe_runs_one_task_for_each_committed_order(section: str, tmp_path: Path) -> None:
+    def place(cents: int) -> httpx.Response:
+        return httpx.post(f"http://127.0.0.1:{port}/orders/{cents}", timeout=TIMEOUT_SECONDS)
+
+    def printed(pattern: str) -> list[str]:
+        return re.findall(pattern, (tmp_path / "output").read_text())
+
+    with ExitStack() as stack:
+        server = stack.enter_context(running(PostgreSQLServer))
+        broker = stack.enter_context(running(Broker))
+        laptop = Laptop(server, tmp_path / ".coordlib")
+        port = laptop.ports["8000"]
+        (tmp_path / "shop").mkdir()
+        existing = EXISTING_FILES["django" if section == "Django" else "sqlalchemy"]
+        for name, source in {"__init__.py": "", **existing}.items():
+            (tmp_path / "shop" / name).write_text(source)
+        variables = {"CELERY_BROKER_URL": broker.url}
+        commands = [f"uvicorn shop.web:app --workers 2 --timeout-worker-healthcheck 60 --port {port}"]
+        if section == "Django":
+            laptop.copy_files("docs/guide/django.md", tmp_path)
+            (tmp_path / "shop/views.py").unlink()
+            variables["DJANGO_SETTINGS_MODULE"] = "shop.settings"
+            commands = [f"django runserver --noreload {port}", "django relay"]
+        laptop.copy_files("docs/guide/outbox.md", tmp_path, section)
+        laptop.query("postgres", "CREATE DATABASE orders")
+        # A second order with the same amount fails only when it prepares, after its event has been appended.
+        laptop.query("orders", "CREATE TABLE orders (id bigserial, cents bigint UNIQUE DEFERRABLE INITIALLY DEFERRED)")
+        laptop.query("orders", "CREATE TABLE receipts (id bigserial, order_id bigint UNIQUE)")
+        commands.append("celery --app shop.tasks worker --pool prefork --concurrency 2 --loglevel info")
+        processes = [stack.enter_context(laptop.running(command, tmp_path, **variables)) for command in commands]
+        until(lambda: _is_listening(port) and printed("celery@.* ready"))
+
+        first = place(1).json()["order"]
+        assert place(1).status_code == 500
+        until(lambda: printed("succeeded in"))
+        broker.kill()
+        second = place(2).json()["order"]
+        until(lambda: printed("consumer group 'receipts' tries"))
+        server.restart()
+        broker.start()
+        until(lambda: len(printed("succeeded in")) == 2)
+        with Celery(broker=broker.url, set_as_current=False, fixups=[]) as app:
+            app.send_task("shop.tasks.send_receipt", [first])
+            app.pool.force_close_all()
+        until(lambda: len(printed("succeeded in")) == 3)
+
+        assert printed(r"receipt for order (\d+)") == [str(first), str(second)]
+        assert laptop.query("orders", "SELECT order_id FROM receipts ORDER BY id") == [(first,), (second,)]
+    if section == "Django":
+        assert processes[1].returncode == 0  # SIGTERM has stopped the relay gracefully
 
 
 @pytest.mark.parametrize("module", ["sweeper", "async_sweeper"])
