@@ -22,6 +22,7 @@ import random
 import re
 import shutil
 import signal
+import subprocess
 import sys
 import tempfile
 import threading
@@ -38,6 +39,7 @@ import psycopg
 from coordlib.testing.databases import PostgreSQLServer
 from examples.shop.programs import ROOT, Broker, Program, celery_worker, create_databases, database_server, running
 from tests.faults.rig.workspace import members_in
+from tests.support.programs import until
 
 CUSTOMERS: Final = 4
 STOCK: Final = {"sold-out": 0} | {f"sku-{number}": 1_000_000 for number in range(9)}
@@ -145,6 +147,14 @@ class Shop:
         program.start()
         self.wait_for_orders(f"deployed {name}")
 
+    def group(self) -> dict[str, Any]:
+        """Return what `coordlib consumers list` says about the relays."""
+        command = [sys.executable, "-m", "coordlib", "consumers", "list", "--json"]
+        environment = {**os.environ, **self.programs["orders"].variables}
+        output = subprocess.check_output(command, cwd=ROOT.parent, env=environment)
+        group: dict[str, Any] = json.loads(output)[0]
+        return group
+
     def accepted_tasks(self) -> Counter[tuple[str, int]]:
         """Count the tasks that Redis has accepted for each order. Its append-only file has every message."""
         messages: dict[str, tuple[str, int]] = {}  # by the task's id, which stays the same if Celery delivers it again
@@ -179,14 +189,18 @@ def inject_faults(shop: Shop, outage_seconds: float) -> None:
 
     shop.broker.kill()
     time.sleep(outage_seconds)
+    print(f"at the end of the outage: {shop.group()}")
     shop.broker.start()
     shop.wait_for_orders(f"Redis was down for {outage_seconds:g} s")
 
     release = build_release(shop.directory / "release")
-    for name in ("celery", "second relay", "inventory"):
+    for name in ("celery", "second relay"):
         shop.deploy(name, release)
+    until(lambda: shop.group()["workers"] == 2)  # a type counts from the start of the first worker that handles it
+    shop.deploy("inventory", release)
     shop.programs["second relay"].stop()
     shop.wait_for_orders("only the old relay was running")
+    print(f"before a new relay returns: {shop.group()}")
     shop.programs["second relay"].start()
     for name in ("shipping", "orders"):
         shop.deploy(name, release)
@@ -238,6 +252,7 @@ def run(directory: Path, outage_seconds: float) -> list[str]:
         print(f"answers by status (0 is none): {dict(sorted(Counter(shop.outcomes.values()).items()))}")
         print(f"committed orders: {len(shop.query('orders', 'TABLE orders'))}")
         print(f"tasks: {dict(Counter(task for task, _ in accepted))}, repeats: {accepted.total() - len(accepted)}")
+        print(f"in the end: {shop.group()}")
         print(f"waited {time.monotonic() - began:.0f} s after the last order")
         return problems
 
