@@ -178,9 +178,10 @@ class HeldEvent(NamedTuple):
         error: The text of the last failure, or "" if the event has not failed.
         version: The event's version if it *holds its stream*, which means that the later events of the stream wait for
             it. If events are lost, this is the version of the last of them. It is 0 if the stream has continued.
-        attempts: The number of attempts that have begun.
+        attempts: The number of attempts that have failed, or that were recorded for this event alone.
         deaths: The number of consecutive attempts whose process has died.
         runner: The ephemeral key, under `claims`, of the process that is calling the handler, or "".
+        attempted_up_to: The version up to which a handler may have been called, as in `Claim`.
     """
 
     position: int
@@ -192,6 +193,7 @@ class HeldEvent(NamedTuple):
     attempts: int = 0
     deaths: int = 0
     runner: str = ""
+    attempted_up_to: int = 0
 
     @classmethod
     def at(cls, event: Event) -> Self:
@@ -205,7 +207,7 @@ class HeldEvent(NamedTuple):
         return hold._replace(status=HoldStatus(hold.status))
 
     def encode(self) -> bytes:
-        progress = [self.status.value, self.version, self.attempts, self.deaths, self.runner]
+        progress = [self.status.value, self.version, self.attempts, self.deaths, self.runner, self.attempted_up_to]
         return encode_value([self.stream, self.type, self.error, *progress])
 
     @property

@@ -206,24 +206,40 @@ class GroupWorker:
     def _work_gen(self, owned: list[str]) -> OpGen[None]:
         """Wait for events in the `owned` partitions, and process them until the round is over."""
         end_ms = FOREVER_MS  # the round's time starts to run after the first fetch
-        resume_ms = max(self._held.next_due_ms, self._clock() + ROUND_MS)
+        resume_ms = self._held.next_due_ms
+        if resume_ms <= self._clock():
+            has_backlog = yield from self._has_backlog_gen(owned)
+            if not has_backlog:  # waiting for events would only delay the held streams
+                return
+        wait_until_ms = max(resume_ms, self._clock() + ROUND_MS)
         is_page_complete = True
         while True:
             now_ms = self._clock()
-            if not is_page_complete or now_ms >= min(end_ms, resume_ms) or self.is_stopped:
+            if not is_page_complete or now_ms >= end_ms or self.is_stopped:
                 return
-            blocked = {partition: retry.due_ms for partition, retry in self._retries.items() if retry.due_ms > now_ms}
-            ready = [partition for partition in owned if partition not in blocked]
+            ready = self._ready(owned)
+            retries_ms = [retry.due_ms for retry in self._retries.values() if retry.due_ms > now_ms]
             if not ready:
                 # Seeking to the current position drops any event that the subscription is holding back until its
                 # transaction has finished. Otherwise `waiting_for` would blame that transaction for this idle worker.
                 self._subscription.seek(self._subscription.position)
                 yield Pause(ROUND_MS / 1000)
                 return
-            events = yield from self._fetch_gen(ready, until_ms=min([end_ms, resume_ms, *blocked.values()]))
+            events = yield from self._fetch_gen(ready, until_ms=min([end_ms, wait_until_ms, *retries_ms]))
             yield from self._check_first_events_gen(ready)
             end_ms = min(end_ms, self._clock() + ROUND_MS)
             is_page_complete = yield from self._process_page_gen(events, owned, ready, end_ms)
+            end_ms = min(end_ms, resume_ms)
+
+    def _has_backlog_gen(self, owned: list[str]) -> OpGen[bool]:
+        """Return True if one of the `owned` partitions has events that it could process now."""
+        newest = yield from ReplicatedStreams(self._group.keys.node).newest_gen()
+        return any(not self._claims.progress[partition].is_done(newest) for partition in self._ready(owned))
+
+    def _ready(self, owned: list[str]) -> list[str]:
+        """Return those of the `owned` partitions that are not waiting for a retry."""
+        now_ms = self._clock()
+        return [each for each in owned if each not in self._retries or self._retries[each].due_ms <= now_ms]
 
     def _process_page_gen(self, events: list[Event], owned: list[str], ready: list[str], end_ms: int) -> OpGen[bool]:
         """

@@ -49,6 +49,8 @@ ATTEMPTS_IN_PLACE: Final = 10
 HOLDS_MAX: Final = 1000
 """The number of holds in one partition. At this limit, the partition waits for its next failing event."""
 
+DELAY_MS_MIN: Final = 100  # between two attempts at a held event, because those may never end
+
 DEATH_DELAY_MS_MIN: Final = 1000
 DEATH_DELAY_MS_MAX: Final = 600_000
 """The bounds of the pause before retrying an event whose worker has died. It doubles with each further death."""
@@ -63,6 +65,13 @@ def missing_handler_error(hold: HeldEvent) -> UsageError:
         f"stream {hold.stream!r} waits for a worker that has a handler for {hold.type!r}. Start one, or retire the "
         "type with `coordlib consumers retire`"
     )
+
+
+def _after_death(hold: HeldEvent) -> HeldEvent:
+    """Return `hold` as it is once its runner has died. Its event is blamed only if it was attempted alone."""
+    if not hold.attempts:
+        return hold._replace(runner="")
+    return hold._replace(error=error_text(RuntimeError(WORKER_DIED)), deaths=hold.deaths + 1, runner="")
 
 
 class Caller(Protocol):
@@ -179,7 +188,7 @@ class HeldStreams:
         if hold.deaths:
             first_ms = max(self._group.delay_ms(ATTEMPTS_IN_PLACE), DEATH_DELAY_MS_MIN)
             return backoff(hold.deaths - 1, first_ms, max(first_ms, DEATH_DELAY_MS_MAX))
-        return self._group.delay_ms(hold.attempts) if hold.attempts else 0
+        return max(self._group.delay_ms(hold.attempts), DELAY_MS_MIN) if hold.attempts else 0
 
     # -- setting events aside
 
@@ -246,11 +255,11 @@ class HeldStreams:
             if self._clock() >= end_ms or self._caller.is_stopped:
                 return
             hold = entry.hold
-            entry.due_ms = self._clock() + self._group.delay_ms(ATTEMPTS_IN_PLACE)  # in case nothing can be written
+            # A write replaces the entry, so this pause only applies if the quota refuses it.
+            entry.due_ms = self._clock() + max(self._group.delay_ms(ATTEMPTS_IN_PLACE), DELAY_MS_MIN)
             try:
                 if hold.runner not in ("", self._claims.name):
-                    error = error_text(RuntimeError(WORKER_DIED))
-                    yield from self._replace_gen(hold, hold._replace(error=error, deaths=hold.deaths + 1, runner=""))
+                    yield from self._replace_gen(hold, _after_death(hold))
                 elif self._is_used_up(hold):
                     yield from self._park_gen(hold, hold.parked())
                     log.error("consumer group %r has parked an event of %r: %s", *self._about(hold), extra=_PARKED)
@@ -278,17 +287,28 @@ class HeldStreams:
         except (RevisionCompacted, UsageError) as error:
             yield from self._replace_gen(hold, hold._replace(error=error_text(error), attempts=1))
             return
-        running = yield from self._attempt_gen(hold, hold, event)
-        if running is not None:
-            yield from self._write_gen(hold, running, None)
+        if self._caller.may_call():
+            running = hold._replace(attempts=1, runner=self._claims.name)
+            yield from self._replace_gen(hold, running)
+            is_handled = yield from self._call_gen(running, hold, event)
+            if is_handled:
+                yield from self._write_gen(hold, running, None)
 
     def _resume_stream_gen(self, stored: HeldEvent, end_ms: int) -> OpGen[None]:
-        """Handle the events of a held stream in order, and remove the hold once none is left."""
+        """
+        Handle the events of a held stream in order, and remove the hold once none is left.
+
+        As in a partition, one write records the attempt at a whole page, except for events that have failed before, or
+        that were in such a page when its runner died.
+        """
+        suspect_up_to = stored.attempted_up_to
+        runner = self._claims.name
         progress = self._claims.progress[partition_of(stored.stream)]
         node = stream_shard(root_of(self._keys.node), stored.stream)
         after = stored.version if stored.status is HoldStatus.DONE else stored.version - 1
         reading = ReadingOne(node, ReplicatedStreams(node), stored.stream, after, False, None, self._types.to_read)
         page: deque[Event] = deque()
+        has_called = False
         while True:
             try:
                 if not page:
@@ -302,42 +322,43 @@ class HeldStreams:
                 yield from self._write_gen(stored, stored, None)
                 return
             event = page.popleft()
-            pending = stored if event.position == stored.position else HeldEvent.at(event)
-            is_skipped = reaches(self._group.after, event.position)
-            is_late = self._clock() >= end_ms and pending is not stored
-            if is_late or (self._lacks_handler(pending) and not is_skipped):
+            is_first = event.position == stored.position
+            pending = (stored if is_first else HeldEvent.at(event))._replace(runner="", attempted_up_to=suspect_up_to)
+            is_wanted = not reaches(self._group.after, event.position)
+            is_late = self._clock() >= end_ms and has_called
+            if is_late or not self._caller.may_call() or (is_wanted and self._lacks_handler(pending)):
                 yield from self._replace_gen(stored, pending)
                 return
-            if self._types.handles(event.type, event.stream) and not is_skipped:
-                running = yield from self._attempt_gen(stored, pending, event)
-                if running is None:
-                    return
-                stored = running
+            if not is_wanted or not self._types.handles(event.type, event.stream):
+                continue
+            running = stored
+            if pending.error or event.version <= suspect_up_to:
+                running = pending._replace(runner=runner, attempts=pending.attempts + 1)
+            elif event.version > stored.attempted_up_to:
+                running = pending._replace(runner=runner, attempted_up_to=page[-1].version if page else event.version)
+            if running is not stored:
+                yield from self._replace_gen(stored, running)
+            stored = running
+            has_called = True
+            is_handled = yield from self._call_gen(stored, pending, event)
+            if not is_handled:
+                return
 
-    def _attempt_gen(self, stored: HeldEvent, pending: HeldEvent, event: Event) -> OpGen[HeldEvent | None]:
-        """
-        Move the hold `stored` to `pending`, and call the handler for its event.
-
-        If the handler succeeds, return the stored hold, which the caller must move on. Otherwise return None.
-        """
-        if not self._caller.may_call():
-            yield from self._replace_gen(stored, pending._replace(runner=""))
-            return None
-        running = pending._replace(attempts=pending.attempts + 1, runner=self._claims.name)
-        yield from self._replace_gen(stored, running)
+    def _call_gen(self, stored: HeldEvent, pending: HeldEvent, event: Event) -> OpGen[bool]:
+        """Call the handler for `event`. If it fails, move the hold from `stored` to `pending`, and return False."""
         start_ms = self._clock()
         failure = yield from self._caller.call_gen(event)
         if failure is None:
-            return running
+            return True
         # Rest for as long as the failure took, so that the other streams get at least half of the time.
         self._rest_until_ms = max(self._rest_until_ms, self._clock()) + self._clock() - start_ms
-        failed = running._replace(error=error_text(failure), deaths=0, runner="")
+        failed = pending._replace(error=error_text(failure), attempts=pending.attempts + 1, deaths=0, runner="")
         if self._caller.is_stopped:  # the shutdown may have caused the failure, so it does not count
             failed = pending._replace(runner="")
         elif failed.error != pending.error:
             self._warn(f"holds the stream of {event!r}", failure)
-        yield from self._replace_gen(running, failed, failure)
-        return None
+        yield from self._replace_gen(stored, failed, failure)
+        return False
 
     def _report_loss_gen(self, stored: HeldEvent, error: RevisionCompacted) -> OpGen[None]:
         text = f"{error.message}, but the group had not handled them all. Discard this entry to continue without them"

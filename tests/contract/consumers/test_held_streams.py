@@ -252,6 +252,48 @@ def test_every_event_is_handled_in_order_after_a_long_outage():
     assert list(sent.values()) == [[1, 2, 3]] * 3
 
 
+def test_a_busy_stream_catches_up_after_it_was_held():
+    """The stream needs most of the worker's time, so resuming it must neither idle nor write for each event."""
+    handled = []
+
+    def main(cluster):
+        end = time.monotonic() + 2
+
+        def handle(event):
+            if time.monotonic() < end:
+                raise OSError("down")
+            time.sleep(0.01)
+            handled.append(event.version)
+
+        with cluster.consumer_group("mails", {"Paid": handle}, retry_delay=0.001):
+            for _ in range(150):
+                last = cluster.stream("orders").append([("Paid", {})] * 14)
+                time.sleep(0.2)
+            assert handled == list(range(1, len(handled) + 1))
+            assert len(handled) >= last.version - 28
+
+    run_simulated(main)
+
+
+@stepped
+def test_only_the_event_that_kills_is_blamed_when_a_resumed_stream_loses_its_worker(cluster, base):
+    def handle(event):
+        if event.position == base + 4:
+            raise Killed
+
+    first, _bad = hold_first_of(cluster, base, 1, 1, 1, 1, 1)
+    first.until(lambda: first.worker._claims.progress[partition_of("order-1")].is_done(base + 5))
+    first.lose_ephemeral_key()
+    for name in ("page", "alone"):
+        worker = ManualWorker(cluster, name, handle, after=base)
+        with pytest.raises(Killed):
+            worker.until(lambda: False)
+        worker.lose_ephemeral_key()
+    survivor = ManualWorker(cluster, "survivor", handle, after=base)
+    survivor.until(survivor.group.parked)
+    assert [(parked.position, "died" in parked.error) for parked in survivor.group.parked()] == [(base + 4, True)]
+
+
 @pytest.mark.parametrize("attempts", [None, 1])
 def test_an_event_is_set_aside_although_the_memory_is_full(monkeypatch, attempts):
     monkeypatch.setattr("coordlib.node.member.memory.ROOM_BYTES_MIN", 100_000)
