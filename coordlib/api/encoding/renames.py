@@ -28,6 +28,8 @@ class Rename(NamedTuple):
     place: str  # such as "['lines'][0]", or "" for the whole value
     missing: list[str]
     unknown: list[str]
+    # Expressions that lead to all such parts. Each but the last is iterated, and the next begins with one of its items.
+    path: tuple[str, ...]
 
     def describe(self, whole: str) -> str:
         """Return a sentence without its full stop. `whole` is what it calls the value."""
@@ -45,12 +47,15 @@ class _StoredField(NamedTuple):
 def find_rename(kind: Any, data: bytes) -> Rename | None:
     """Return the first part of the encoded value `data` that seems to have a renamed field, if `kind` is its type."""
     try:
-        return next(_renames(kind, decode_value(data), ""), None)
+        return next(_renames(kind, decode_value(data), "", ("",)), None)
     except UsageError:  # the type of some other part is not defined
         return None
 
 
-def _renames(kind: Any, stored: Any, place: str) -> Iterator[Rename]:
+def _renames(kind: Any, stored: Any, place: str, path: tuple[str, ...]) -> Iterator[Rename]:
+    def extended(step: str) -> tuple[str, ...]:
+        return (*path[:-1], path[-1] + step)
+
     kind = resolve(kind)
     origin = get_origin(kind) or kind
     arguments = get_args(kind)
@@ -59,23 +64,24 @@ def _renames(kind: Any, stored: Any, place: str) -> Iterator[Rename]:
         if type(stored) is dict:  # like a converter, assume the class whose fields match most closely
             options = [min(options, key=partial(_mismatch, stored))]
         for option in options:
-            yield from _renames(option, stored, place)
+            yield from _renames(option, stored, place, path)
     elif type(stored) is dict and isinstance(origin, type) and field_names(origin) is not None:
         declared = _stored_fields(origin, arguments)
         missing = [name for name, field in declared.items() if field.is_required and name not in stored]
         unknown = [name for name in stored if name not in declared]
         if missing and unknown:
-            yield Rename(place, missing, unknown)
+            yield Rename(place, missing, unknown, path)
         for name, field in declared.items():
-            yield from _renames(field.hint, stored.get(name), f"{place}[{name!r}]")
+            yield from _renames(field.hint, stored.get(name), f"{place}[{name!r}]", extended(f"[{name!r}]"))
     elif type(stored) is dict and arguments:
         for key, item in stored.items():
-            yield from _renames(arguments[-1], item, f"{place}[{key!r}]")
+            yield from _renames(arguments[-1], item, f"{place}[{key!r}]", (*extended(".values()"), ""))
     elif type(stored) in (list, tuple) and arguments:
         has_fixed_length = origin is tuple and arguments[-1] is not ...
         hints = arguments if has_fixed_length else repeat(arguments[0])
         for index, (hint, item) in enumerate(zip(hints, stored, strict=False)):
-            yield from _renames(hint, item, f"{place}[{index}]")
+            item_path = extended(f"[{index}]") if has_fixed_length else (*path, "")
+            yield from _renames(hint, item, f"{place}[{index}]", item_path)
 
 
 def _mismatch(stored: dict[str, Any], option: Any) -> float:

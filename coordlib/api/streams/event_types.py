@@ -135,16 +135,21 @@ class EventType:
 
 def _upcaster_advice(rename: Rename) -> str:
     """Return the error text for a field that seems to have been renamed, whose value a default would hide."""
-    holder = f"fields{rename.place}"
     old = rename.unknown[0]
     new = rename.missing[0]
+    *collections, last = rename.path
+    body = []
+    variable = "fields"
+    for depth, collection in enumerate(collections, start=1):
+        body.append(f"{'    ' * depth}for item in {variable}{collection} or ():")
+        variable = "item"
+    holder = variable + last
+    indent = "    " * len(rename.path)
+    body.append(f"{indent}if {old!r} in ({holder} or ()):" if rename.place else f"{indent}if {old!r} in {holder}:")
+    body.append(f"{indent}    {holder}[{new!r}] = {holder}.pop({old!r})")
     return (
         f"{rename.describe('the event')}. If a field was renamed, add an upcaster like this one at the end of "
-        "`@coordlib.event(upcasters=[...])`:\n\n"
-        "def upcast(fields):\n"
-        f"    if {old!r} in {holder}:\n"
-        f"        {holder}[{new!r}] = {holder}.pop({old!r})\n"
-        "    return fields"
+        f"`@coordlib.event(upcasters=[...])`:\n\n{'\n'.join(['def upcast(fields):', *body, '    return fields'])}"
     )
 
 

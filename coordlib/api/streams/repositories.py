@@ -39,7 +39,7 @@ from coordlib.api.streams.aggregates import (
     replay,
     schema_of,
 )
-from coordlib.api.streams.backends import streams_of
+from coordlib.api.streams.backends import ReplicatedStreams, streams_of
 from coordlib.api.streams.event_types import category_of
 from coordlib.api.streams.events import NewEvent, RecordedEvent
 from coordlib.api.streams.snapshots import Snapshots
@@ -148,8 +148,12 @@ class _AggregatesBase(Generic[A]):
             # Read the versions between these two bounds. Include the cached event, to check that it still exists.
             before = events[-1].version if events else None
             after = cached.event.version - 1 if cached else 0
+            # Earlier events never change, so they are read outside the caller's transaction. A long load then reaches
+            # the cache even if the transaction runs out of time, and the next one succeeds.
+            is_past_buffer = bool(events) and events[-1].position != 0
+            backend = ReplicatedStreams(self._shard(id)) if is_past_buffer else streams_of(self._shard(id))
             try:
-                page = yield from streams_of(self._shard(id)).page_gen(
+                page = yield from backend.page_gen(
                     stream, after, before, is_backward=True, limit=limit, revision=revision
                 )
             except RevisionCompacted:
@@ -157,7 +161,7 @@ class _AggregatesBase(Generic[A]):
                     raise
                 return _History(snapshot, _after(snapshot, events))
             revision = page.revision
-            if events and page.deleted_up_to >= events[0].version:
+            if events and page.deleted_up_to >= events[-1].version:
                 events = []  # the stream has been deleted since the first page, so start again
                 snapshot = None
                 continue
@@ -198,7 +202,10 @@ class _AggregatesBase(Generic[A]):
         is_stale = find_difference(aggregate, snapshot.aggregate) is not None
         # A stale snapshot counts as long overdue, because loads would return to it once earlier events are dropped.
         snapshot_version = -self._snapshot_every if is_stale else snapshot.snapshot_version
-        return _Checkpoint(snapshot.event, snapshot_version, aggregate), later
+        checkpoint = _Checkpoint(snapshot.event, snapshot_version, aggregate)
+        if len(events) > PAGE_EVENTS_MAX and snapshot.event.position != 0 and self._cache_size:
+            self._add_to_cache(id, checkpoint)  # in case the rest of this load fails
+        return checkpoint, later
 
     def _replay(self, id: str, checkpoint: _Checkpoint | None, events: list[RecordedEvent]) -> A:
         """Apply `events`, which are listed newest first, to a copy of `checkpoint`, or else to a new instance."""

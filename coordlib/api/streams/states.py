@@ -22,7 +22,7 @@ from decimal import Decimal
 from enum import Enum
 from functools import cache, cached_property
 from inspect import getattr_static
-from types import MemberDescriptorType, NoneType
+from types import MemberDescriptorType, MethodType, NoneType
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
@@ -163,10 +163,12 @@ class _Comparison:
             return self._dicts(one, other)
         elif issubclass(kind, (set, frozenset)):
             is_same = self._are_same_sets(one, other)
-        elif field_names(kind) is not None or _is_compared_by_identity(kind):
+        elif field_names(kind) is not None or _is_compared_by_identity(kind) or kind is MethodType:
             return self._objects(one, other)
-        else:
+        else:  # `==` may compare only an id, but it alone knows which of the private attributes matter
             is_same = _is_equal(one, other)
+            if is_same:
+                return self._objects(one, other, only_public=True)
         return None if is_same else Difference("", one, other)
 
     def _sequences(self, one: Any, other: Any) -> Difference | None:
@@ -193,6 +195,10 @@ class _Comparison:
         return None
 
     def _are_same_sets(self, one: Set[Any], other: Set[Any]) -> bool:
+        if not _is_flat(one):
+            equal_items = {item: item for item in other}
+            if any(self.values(item, equal_items[item]) for item in one if item in equal_items):
+                return False
         unmatched = list(other - one)  # an item that is hashed by its identity differs from its copy
         for item in one - other:
             matches = (index for index, candidate in enumerate(unmatched) if not self.values(item, candidate))
@@ -202,7 +208,7 @@ class _Comparison:
             del unmatched[index]
         return not unmatched
 
-    def _objects(self, one: Any, other: Any) -> Difference | None:
+    def _objects(self, one: Any, other: Any, *, only_public: bool = False) -> Difference | None:
         if callable(one) and field_names(type(one)) is None:  # the attributes of a class or function are not its state
             is_same = getattr(one, "__qualname__", None) == getattr(other, "__qualname__", None)
             return None if is_same else Difference("", one, other)
@@ -211,6 +217,8 @@ class _Comparison:
         if _is_flat(ones.values()) and ones == others:
             return None
         for name in {**ones, **others}:
+            if only_public and (name.startswith("_") or name not in ones or name not in others):
+                continue  # it may be a cache, which only one of them has filled
             difference = self.values(ones.get(name, _ABSENT), others.get(name, _ABSENT))
             if difference and not _is_cache(type(one), name):
                 return difference.within(f".{name}")

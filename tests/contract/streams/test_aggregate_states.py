@@ -6,6 +6,7 @@ import asyncio
 import contextvars
 import math
 import threading
+import time
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field, make_dataclass
@@ -26,6 +27,7 @@ from coordlib.api.streams.repositories import CACHE_AFTER_EVENTS
 from coordlib.errors import UsageError, ValueUnreadable
 from coordlib.testing import given, stored
 from tests.support.accounts import Account
+from tests.support.locks import run_simulated
 
 # --- edits
 
@@ -130,6 +132,29 @@ def test_a_refused_edit_adds_nothing_to_its_transaction(cluster: coordlib.Cluste
     assert carts.get("1").total == 3
 
 
+class Entity:
+    """An object whose `==` compares only its id."""
+
+    def __init__(self) -> None:
+        self.id = 1
+        self.count = 0
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Entity) and self.id == other.id
+
+    def __hash__(self) -> int:
+        return self.id
+
+
+@pytest.mark.parametrize("container", [list, set])
+def test_a_change_that_equality_ignores_is_refused(cluster: coordlib.Cluster, container: Any) -> None:
+    class Stock(Aggregate):
+        items: Any = field(default_factory=lambda: container([Entity()]))
+
+    with pytest.raises(UsageError, match=r"Stock\.items"), cluster.aggregates(Stock).edit("1") as stock:
+        next(iter(stock.items)).count = 3
+
+
 def test_a_random_default_is_refused(cluster: coordlib.Cluster) -> None:
     class Ticket(Aggregate):
         code: UUID = field(default_factory=uuid4)
@@ -206,6 +231,7 @@ UNUSUAL_VALUES: dict[str, Callable[[], object]] = {
     "identity": lambda: (Link(1), {Link(2), Link(3)}, {Link(4): 5}),
     "ordered": lambda: OrderedDict(b=1, a=[2]),
     "function": lambda: lambda: None,
+    "method": lambda: Entity().__hash__,
     "uncopyable": threading.Lock,
     "cycle": cycle,
     "chain": chain,
@@ -328,6 +354,29 @@ def test_a_snapshot_stands_in_for_unreadable_events_before_it(
         without_fees.get("1")
 
 
+def test_a_long_load_is_cached_even_if_its_transaction_runs_out_of_time() -> None:
+    applied = []
+
+    class Tally(Aggregate):
+        @coordlib.event
+        def counted(self) -> None:
+            applied.append(None)
+            time.sleep(0.01)
+
+    def main(cluster: coordlib.Cluster) -> None:
+        for count in (1000, 1):
+            cluster.aggregates(Tally).update("1", lambda tally, count=count: [tally.counted() for _ in range(count)])
+        tallies = cluster.aggregates(Tally)
+        with pytest.raises(coordlib.TransactionAborted), cluster.transaction():
+            tallies.update("1", lambda tally: tally.counted())
+        applied.clear()
+        with cluster.transaction():
+            tallies.update("1", lambda tally: tally.counted())
+
+    run_simulated(main)
+    assert 0 < len(applied) < 10
+
+
 # --- renamed fields
 
 
@@ -353,6 +402,16 @@ def test_the_error_for_a_renamed_field_shows_an_upcaster_that_works(library: str
     exec(str(caught.value).partition("\n\n")[2], advice)
     event = type_of(kind).decode(stored("Part", advice["upcast"](fields)))
     assert (event.price if is_nested else event).cents == 500
+
+
+def test_the_upcaster_for_a_field_in_collections_renames_it_in_every_item() -> None:
+    kind = class_with("dataclasses", "lines", list[dict[str, class_with("dataclasses", "cents", int) | None]])
+    fields = {"lines": [{"figs": {"amount": 1}, "gift": None}, {}, {"nuts": {"amount": 2}}]}
+    with pytest.raises(ValueUnreadable) as caught:
+        type_of(kind).decode(stored("Part", fields))
+    advice: dict[str, Any] = {}
+    exec(str(caught.value).partition("\n\n")[2], advice)
+    assert advice["upcast"](fields) == {"lines": [{"figs": {"cents": 1}, "gift": None}, {}, {"nuts": {"cents": 2}}]}
 
 
 def test_the_error_for_a_new_field_advises_a_default() -> None:
