@@ -183,12 +183,11 @@ class GroupWorker:
         for assignee, partitions in Roster(dict.fromkeys(workers)).share(ALL_PARTITIONS).items():
             # A worker that lacks some of this one's types would only hand the partition back.
             may_release = assignee != name and all(covers(workers[assignee], *each) for each in self._types.own)
+            next_owner = NO_OWNER if may_release else name
             for partition in partitions:
                 owner = self._claims.progress[partition].owner
                 if owner == name:
-                    owners[partition] = self._worker_for_holds(partition, workers) or (
-                        NO_OWNER if may_release else name
-                    )
+                    owners[partition] = self._worker_for_holds(partition, workers) or next_owner
                 elif assignee == name and owner not in workers:  # it was released, or its owner's key is gone
                     owners[partition] = name
         return dict(sorted(owners.items()))
