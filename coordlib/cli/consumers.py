@@ -8,6 +8,7 @@ from typing import Any
 
 from coordlib.api.consumers import parked_events
 from coordlib.api.consumers.group_state import GroupKeys, HeldEvent, HoldStatus
+from coordlib.api.consumers.group_types import HandledType, covers, types_by_worker
 from coordlib.api.consumers.progress import read_groups, read_projections
 from coordlib.cli.client import Client
 from coordlib.cli.options import add_actions, add_list_options
@@ -67,12 +68,14 @@ def _row(name: str, kind: str, lag: Lag, **counts: int | None) -> dict[str, Any]
 
 
 def _parked(arguments: argparse.Namespace, keys: GroupKeys) -> int:
+    _revision, items = keys.node.run(keys.claims.read_gen())
+    handled = set[HandledType]().union(*types_by_worker(items).values())
     rows = (
         {
             "position": hold.position,
             "stream": hold.stream,
             "type": hold.type,
-            "state": _state(hold),
+            "state": _state(hold, handled),
             "error": hold.error,
         }
         for hold in keys.node.run(parked_events.list_gen(keys))
@@ -81,12 +84,14 @@ def _parked(arguments: argparse.Namespace, keys: GroupKeys) -> int:
     return 0
 
 
-def _state(hold: HeldEvent) -> str:
+def _state(hold: HeldEvent, handled: set[HandledType]) -> str:
     if hold.status is HoldStatus.PARKED:
         return "given up"
     if hold.status is HoldStatus.LOST:
         return "lost"
-    return "retrying" if hold.error else "needs a handler"
+    if hold.error:
+        return "retrying"
+    return "catching up" if covers(handled, hold.type, hold.stream) else "needs a handler"
 
 
 def _retry(arguments: argparse.Namespace, keys: GroupKeys) -> int:

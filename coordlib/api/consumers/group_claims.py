@@ -7,8 +7,8 @@ Invariants:
   before it. This position never decreases.
 - A worker claims a partition only if the owner has released it or has lost its ephemeral key. A lost key is never
   recreated. An owner may also hand a partition to another worker.
-- A worker writes only while its ephemeral key exists, and only if the group's types and the claims that it writes have
-  not changed since it read them.
+- A worker writes only while its ephemeral key exists, and only if the claims concerned have not changed since it read
+  them. It changes a claim only if the group's types have not changed either.
 """
 
 from __future__ import annotations
@@ -149,41 +149,48 @@ class WorkerClaims:
             if claim != self.stored.get(partition):
                 changes[partition] = claim
         if changes:
-            is_written = yield from self._commit_gen(changes)
+            is_written = yield from self._change_gen(changes)
             if not is_written:
                 return False
         for partition, owner in owners.items():
             self.progress[partition].owner = owner
         return True
 
-    def write_gen(
-        self, partition: str, writes: Sequence[Part], conditions: Sequence[Part], passed: int = 0
-    ) -> OpGen[bool]:
-        """Make `writes` as the owner of `partition`, and acknowledge its events up to `passed` in the same step."""
+    def pass_gen(self, partition: str, position: int, writes: Sequence[Part]) -> OpGen[bool]:
+        """Acknowledge the events of `partition` up to `position`, and make `writes` in the same step."""
         progress = self.progress[partition]
         attempted_up_to = Claim.of(self.stored.get(partition)).attempted_up_to
-        claim = progress.to_claim(self.name, attempted_up_to, passed)
-        is_written = yield from self._commit_gen({partition: claim.encode()}, writes, conditions)
+        claim = progress.to_claim(self.name, attempted_up_to, position)
+        is_written = yield from self._change_gen({partition: claim.encode()}, writes)
         if is_written:
-            progress.advance(passed)
+            progress.advance(position)
         return is_written
+
+    def write_gen(self, partition: str, writes: Sequence[Part], conditions: Sequence[Part]) -> OpGen[bool]:
+        """Make `writes` as the owner of `partition`. They may only concern events that it has acknowledged."""
+        return self._commit_gen(writes, [self._is_unchanged(partition), *conditions])
 
     def store_types_gen(self, types: bytes) -> OpGen[bool]:
         """Replace the group's record of types. What this worker has passed so far includes none of its own types."""
-        return self._commit_gen({TYPES: types})
+        return self._change_gen({TYPES: types})
 
-    def _commit_gen(self, changes: Items, writes: Sequence[Part] = (), conditions: Sequence[Part] = ()) -> OpGen[bool]:
-        prefix = self._prefix
-        unchanged = [prefix.has(item, self.stored.get(item)) for item in dict.fromkeys([self.name, TYPES, *changes])]
-        own_writes = [prefix.set(item, value) for item, value in changes.items()]
+    def _change_gen(self, changes: Items, other_writes: Sequence[Part] = ()) -> OpGen[bool]:
+        writes = [self._prefix.set(item, value) for item, value in changes.items()]
+        conditions = [self._is_unchanged(item) for item in dict.fromkeys([TYPES, *changes])]
+        is_written = yield from self._commit_gen([*writes, *other_writes], conditions)
+        if is_written:
+            self.stored.update(changes)
+        return is_written
+
+    def _is_unchanged(self, item: str) -> Part:
+        return self._prefix.has(item, self.stored.get(item))
+
+    def _commit_gen(self, writes: Sequence[Part], conditions: Sequence[Part]) -> OpGen[bool]:
         try:
-            is_written = yield from prefix.commit_gen([*own_writes, *writes], [*unchanged, *conditions])
+            return (yield from self._prefix.commit_gen(writes, [self._is_unchanged(self.name), *conditions]))
         except QuotaExceeded:
             raise  # nothing was written
         except Exception:
             # The write may still take effect and release a partition that is in use, so rejoin under a new name.
             yield from self.leave_gen()
             raise
-        if is_written:
-            self.stored.update(changes)
-        return is_written

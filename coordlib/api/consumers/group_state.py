@@ -50,6 +50,7 @@ __all__ = [
     "HOLDS_SECTION",
     "NOTHING_ATTEMPTED",
     "NO_OWNER",
+    "REPLAY_PREFIX",
     "TYPES",
     "WORKER_PREFIX",
     "Claim",
@@ -74,6 +75,7 @@ NOTHING_ATTEMPTED: Final = 0
 """The `attempted_up_to` of a claim that records no unacknowledged page of events."""
 
 WORKER_PREFIX: Final = "worker/"  # the prefix of the workers' ephemeral keys
+REPLAY_PREFIX: Final = "replay/"
 TYPES: Final = "types"
 HOLDS_CHANGED: Final = "holds"
 HOLDS_SECTION: Final = "held/"  # precedes the keys of all groups' holds

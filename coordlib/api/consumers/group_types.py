@@ -6,7 +6,7 @@ past those events, and no other worker would get them. So each worker adds its t
 every worker reads the events of all recorded types. If it lacks the handler for one, it holds that stream (see
 `held_streams`). A type stays in the record until it is *retired*.
 
-Invariant: a worker's writes fail if the record has changed since the worker read it. An event that is appended after
+Invariant: a worker cannot move a position if the record has changed since it read it. An event that is appended after
 its type was recorded is therefore never passed by a worker that did not know of the type.
 """
 
@@ -17,11 +17,12 @@ from typing import Any, NamedTuple
 
 from coordlib.api.consumers.group_state import TYPES, WORKER_PREFIX, GroupKeys, GroupSpec
 from coordlib.api.encoding.codec import decode_value, encode_value
+from coordlib.api.recipes.prefixes import Items
 from coordlib.api.streams.selection import Selection, split_label
 from coordlib.errors import ConditionFailed, UsageError
 from coordlib.operations.request import OpGen
 
-__all__ = ["HandledType", "WorkerTypes", "covers", "decode_types", "encode_types", "retire_gen"]
+__all__ = ["HandledType", "WorkerTypes", "covers", "decode_types", "encode_types", "retire_gen", "types_by_worker"]
 
 
 class HandledType(NamedTuple):
@@ -42,6 +43,11 @@ def decode_types(stored: bytes | None) -> frozenset[HandledType]:
     """Decode the record or a worker's key. A worker whose key has another format cannot hold streams, and has none."""
     types = [] if stored is None else decode_value(stored)
     return frozenset(map(HandledType._make, types) if isinstance(types, list) else ())
+
+
+def types_by_worker(items: Items) -> dict[str, frozenset[HandledType]]:
+    """Return the types of each running worker, given the items under `GroupKeys.claims`."""
+    return {item: decode_types(value) for item, value in items.items() if item.startswith(WORKER_PREFIX)}
 
 
 def covers(types: Set[HandledType], name: str, stream: str | None) -> bool:
@@ -109,9 +115,7 @@ def retire_gen(keys: GroupKeys, name: str) -> OpGen[bool]:
         retired = {each for each in recorded if each.name == name}
         if not retired:
             return False
-        for item, value in items.items():
-            if item.startswith(WORKER_PREFIX):
-                retired -= decode_types(value)
+        retired = retired.difference(*types_by_worker(items).values())
         if not retired:
             raise ConditionFailed(
                 f"a running worker of consumer group {keys.name!r} has a handler for {name!r}, so nothing was retired. "

@@ -20,13 +20,19 @@ from coordlib.api.consumers.group_state import (
     ALL_PARTITIONS,
     NO_OWNER,
     TYPES,
-    WORKER_PREFIX,
     GroupSpec,
     HeldEvent,
     error_text,
     partition_of,
 )
-from coordlib.api.consumers.group_types import HandledType, WorkerTypes, covers, decode_types, encode_types
+from coordlib.api.consumers.group_types import (
+    HandledType,
+    WorkerTypes,
+    covers,
+    decode_types,
+    encode_types,
+    types_by_worker,
+)
 from coordlib.api.consumers.held_streams import ATTEMPTS_IN_PLACE, WORKER_DIED, HeldStreams, missing_handler_error
 from coordlib.api.consumers.worker import Warn
 from coordlib.api.feeds.positions import earliest, index_of, just_before, latest, part_of, reaches
@@ -176,8 +182,7 @@ class GroupWorker:
     def _choose_owners(self) -> dict[str, str]:
         """Return the new owner of each partition that this worker owns or takes over."""
         name = self._claims.name
-        stored = self._claims.stored
-        workers = {item: decode_types(value) for item, value in stored.items() if item.startswith(WORKER_PREFIX)}
+        workers = types_by_worker(self._claims.stored)
         # Every worker computes the same assignment from the names of the workers, so no coordinator is needed.
         owners = {}
         for assignee, partitions in Roster(dict.fromkeys(workers)).share(ALL_PARTITIONS).items():

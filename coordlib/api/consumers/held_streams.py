@@ -25,7 +25,15 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 from coordlib.api.consumers.group_claims import WorkerClaims
-from coordlib.api.consumers.group_state import HOLDS_CHANGED, GroupSpec, HeldEvent, HoldStatus, error_text, partition_of
+from coordlib.api.consumers.group_state import (
+    HOLDS_CHANGED,
+    REPLAY_PREFIX,
+    GroupSpec,
+    HeldEvent,
+    HoldStatus,
+    error_text,
+    partition_of,
+)
 from coordlib.api.consumers.group_types import WorkerTypes
 from coordlib.api.consumers.parked_events import event_of_gen
 from coordlib.api.consumers.worker import Warn
@@ -67,10 +75,10 @@ def missing_handler_error(hold: HeldEvent) -> UsageError:
     )
 
 
-def _after_death(hold: HeldEvent) -> HeldEvent:
-    """Return `hold` as it is once its runner has died. Its event is blamed only if it was attempted alone."""
-    if not hold.attempts:
-        return hold._replace(runner="")
+def _without_runner(hold: HeldEvent, *, has_died: bool) -> HeldEvent:
+    """Return `hold` after an attempt that has not ended. Its event is blamed for a death if it was attempted alone."""
+    if not has_died or not hold.attempts:
+        return hold._replace(attempts=max(0, hold.attempts - 1), runner="")
     return hold._replace(error=error_text(RuntimeError(WORKER_DIED)), deaths=hold.deaths + 1, runner="")
 
 
@@ -124,6 +132,7 @@ class HeldStreams:
         key = (self._claims.name, self._claims.stored.get(HOLDS_CHANGED), owned)
         if key == self._loaded_for:
             return
+        self._loaded_for = None  # the read may fail, and the worker may later regain the partitions of the last one
         holds = []
         if owned:
             holds = yield from self._keys.holds_gen()
@@ -180,11 +189,17 @@ class HeldStreams:
         hold = entry.hold
         if hold.status in (HoldStatus.PARKED, HoldStatus.LOST) or self._lacks_handler(hold):
             return FOREVER_MS
-        if hold.runner not in ("", self._claims.name):
-            return FOREVER_MS if hold.runner in self._claims.stored else 0
+        if self._is_being_replayed(hold):
+            return FOREVER_MS
         return max(entry.due_ms, self._rest_until_ms) if hold.attempts else entry.due_ms
 
+    def _is_being_replayed(self, hold: HeldEvent) -> bool:
+        # A worker that is still named as the runner was interrupted, because it only makes calls while it is the owner.
+        return hold.runner.startswith(REPLAY_PREFIX) and hold.runner in self._claims.stored
+
     def _delay_ms(self, hold: HeldEvent) -> int:
+        if hold.runner:
+            return 0
         if hold.deaths:
             first_ms = max(self._group.delay_ms(ATTEMPTS_IN_PLACE), DEATH_DELAY_MS_MIN)
             return backoff(hold.deaths - 1, first_ms, max(first_ms, DEATH_DELAY_MS_MAX))
@@ -229,12 +244,14 @@ class HeldStreams:
     ) -> OpGen[None]:
         """Replace `old` with `new`, or raise `_Conflict`. Without `old`, move the partition past `subject`."""
         partition = partition_of(subject.stream)
-        passed = subject.position if old is None else 0
-        conditions = [] if old is None else [self._keys.is_current(old)]
-        if old is not None and old.runner not in ("", self._claims.name):
-            conditions.append(self._keys.claims.has(old.runner, None))
         writes = [*self._keys.replace(old, new), *writes]
-        is_written = yield from self._claims.write_gen(partition, writes, conditions, passed)
+        if old is None:
+            is_written = yield from self._claims.pass_gen(partition, subject.position, writes)
+        else:
+            conditions = [self._keys.is_current(old)]
+            if old.runner.startswith(REPLAY_PREFIX):
+                conditions.append(self._keys.claims.has(old.runner, None))
+            is_written = yield from self._claims.write_gen(partition, writes, conditions)
         if not is_written:
             self._loaded_for = None
             raise _Conflict
@@ -258,8 +275,9 @@ class HeldStreams:
             # A write replaces the entry, so this pause only applies if the quota refuses it.
             entry.due_ms = self._clock() + max(self._group.delay_ms(ATTEMPTS_IN_PLACE), DELAY_MS_MIN)
             try:
-                if hold.runner not in ("", self._claims.name):
-                    yield from self._replace_gen(hold, _after_death(hold))
+                if hold.runner:
+                    has_died = hold.runner not in self._claims.stored
+                    yield from self._replace_gen(hold, _without_runner(hold, has_died=has_died))
                 elif self._is_used_up(hold):
                     yield from self._park_gen(hold, hold.parked())
                     log.error("consumer group %r has parked an event of %r: %s", *self._about(hold), extra=_PARKED)
@@ -278,7 +296,7 @@ class HeldStreams:
 
     def _is_used_up(self, hold: HeldEvent) -> bool:
         attempts_max = self._group.attempts_max if hold.holds_stream else 1
-        return attempts_max is not None and hold.attempts >= attempts_max and not hold.runner
+        return attempts_max is not None and hold.attempts >= attempts_max
 
     def _retry_event_gen(self, hold: HeldEvent) -> OpGen[None]:
         """Make one attempt at an event whose stream has continued."""
@@ -352,9 +370,9 @@ class HeldStreams:
             return True
         # Rest for as long as the failure took, so that the other streams get at least half of the time.
         self._rest_until_ms = max(self._rest_until_ms, self._clock()) + self._clock() - start_ms
-        failed = pending._replace(error=error_text(failure), attempts=pending.attempts + 1, deaths=0, runner="")
+        failed = pending._replace(error=error_text(failure), attempts=pending.attempts + 1, deaths=0)
         if self._caller.is_stopped:  # the shutdown may have caused the failure, so it does not count
-            failed = pending._replace(runner="")
+            failed = pending
         elif failed.error != pending.error:
             self._warn(f"holds the stream of {event!r}", failure)
         yield from self._replace_gen(stored, failed, failure)

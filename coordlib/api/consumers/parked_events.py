@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from coordlib.api.activities import HUNG_MS
-from coordlib.api.consumers.group_state import HOLDS_CHANGED, GroupKeys, GroupSpec, HeldEvent, HoldStatus
+from coordlib.api.consumers.group_state import HOLDS_CHANGED, REPLAY_PREFIX, GroupKeys, GroupSpec, HeldEvent, HoldStatus
 from coordlib.api.encoding.codec import encode_value
 from coordlib.api.feeds.positions import index_of, just_before
 from coordlib.api.recipes.prefixes import EphemeralKey, KeyPrefix
@@ -93,7 +93,7 @@ def replay_gen(group: GroupSpec, position: int, unique: str) -> OpGen[None]:
         yield from keys.parked.delete_gen([str(position)])
         return
     # Become the hold's runner, so that no worker can continue with the stream while the handler is still running here.
-    runner = f"replay/{unique}"
+    runner = REPLAY_PREFIX + unique
     ephemeral = EphemeralKey(keys.claims, runner, encode_value(None))
     try:
         yield from ephemeral.write_gen()

@@ -72,7 +72,7 @@ def _renames(kind: Any, stored: Any, place: str, path: tuple[str, ...]) -> Itera
         if missing and unknown:
             yield Rename(place, missing, unknown, path)
         for name, field in declared.items():
-            yield from _renames(field.hint, stored.get(name), f"{place}[{name!r}]", extended(f"[{name!r}]"))
+            yield from _renames(field.hint, stored.get(name), f"{place}[{name!r}]", extended(f".get({name!r}, {{}})"))
     elif type(stored) is dict and arguments:
         for key, item in stored.items():
             yield from _renames(arguments[-1], item, f"{place}[{key!r}]", (*extended(".values()"), ""))

@@ -145,7 +145,11 @@ def _upcaster_advice(rename: Rename) -> str:
         variable = "item"
     holder = variable + last
     indent = "    " * len(rename.path)
-    body.append(f"{indent}if {old!r} in ({holder} or ()):" if rename.place else f"{indent}if {old!r} in {holder}:")
+    if rename.place:
+        body.append(f"{indent}part = {holder}")
+        holder = "part"
+    type_check = "isinstance(part, dict) and " if rename.place else ""
+    body.append(f"{indent}if {type_check}{old!r} in {holder}:")
     body.append(f"{indent}    {holder}[{new!r}] = {holder}.pop({old!r})")
     return (
         f"{rename.describe('the event')}. If a field was renamed, add an upcaster like this one at the end of "

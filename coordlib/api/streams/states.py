@@ -22,15 +22,22 @@ from decimal import Decimal
 from enum import Enum
 from functools import cache, cached_property
 from inspect import getattr_static
-from types import MemberDescriptorType, MethodType, NoneType
+from types import BuiltinMethodType, MemberDescriptorType, MethodType, MethodWrapperType, NoneType
 from typing import Any, Final, NamedTuple
 from uuid import UUID
+from weakref import ReferenceType
 
 from coordlib.api.encoding.hints import field_names
 
 __all__ = ["Difference", "copy_state", "find_difference"]
 
 _IMMUTABLE: Final = frozenset([NoneType, bool, int, float, str, bytes, Decimal, UUID, date, datetime, time, timedelta])
+_BOUND: Final = (
+    MethodType,
+    BuiltinMethodType,
+    MethodWrapperType,
+    ReferenceType,
+)  # `==` compares their targets' identity
 _COPY_HOOKS: Final = ("__deepcopy__", "__reduce_ex__", "__reduce__", "__getstate__", "__setstate__", "__getnewargs__")
 
 
@@ -163,7 +170,7 @@ class _Comparison:
             return self._dicts(one, other)
         elif issubclass(kind, (set, frozenset)):
             is_same = self._are_same_sets(one, other)
-        elif field_names(kind) is not None or _is_compared_by_identity(kind) or kind is MethodType:
+        elif field_names(kind) is not None or _is_compared_by_identity(kind) or kind in _BOUND:
             return self._objects(one, other)
         else:  # `==` may compare only an id, but it alone knows which of the private attributes matter
             is_same = _is_equal(one, other)

@@ -9,12 +9,14 @@ from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
 import coordlib
 from coordlib.api.consumers import held_streams, parked_events
 from coordlib.api.consumers.group_state import partition_of
+from coordlib.api.consumers.group_types import encode_types
 from tests.support.consumer_groups import ManualWorker, pay
 from tests.support.locks import run_simulated
 
@@ -292,6 +294,49 @@ def test_only_the_event_that_kills_is_blamed_when_a_resumed_stream_loses_its_wor
     survivor = ManualWorker(cluster, "survivor", handle, after=base)
     survivor.until(survivor.group.parked)
     assert [(parked.position, "died" in parked.error) for parked in survivor.group.parked()] == [(base + 4, True)]
+
+
+@stepped
+def test_a_stream_that_is_catching_up_repeats_nothing_when_the_group_gains_a_type(cluster, base):
+    first, _bad = hold_first_of(cluster, base, 1, 1, 1)
+    first.until(lambda: first.worker._claims.progress[partition_of("order-1")].is_done(base + 3))
+    first.lose_ephemeral_key()
+    new = ManualWorker(cluster, "new", types=("Paid", "Refunded"), after=base)
+    old = ManualWorker(cluster, "old", lambda event: event.position == base + 2 and new.share(), after=base)
+    old.until(lambda: old.handled)
+    old.share()
+    new.until(lambda: old.share() is not None and new.group.lag() == 0)
+    assert old.handled + new.handled == [base + 1, base + 2, base + 3]
+
+
+@stepped
+def test_a_hold_that_still_names_an_earlier_owner_as_its_runner_is_resumed(cluster, base):
+    worker, bad = hold_first_of(cluster, base, 1, 1)
+    keys = worker.group._keys
+    earlier = "worker/earlier"
+    worker.run(keys.claims.write_gen({earlier: encode_types([])}))
+    worker.run(parked_events._change_hold_gen(keys, base + 1, lambda hold: hold._replace(runner=earlier)))
+    bad.clear()
+    worker.until(lambda: worker.handled == [base + 1, base + 2])
+
+
+@stepped
+def test_a_worker_that_regains_its_partitions_after_a_failed_read_knows_their_holds(cluster, base, monkeypatch):
+    bad = set()
+    one, other = (ManualWorker(cluster, name, failing_at(bad), after=base, retry_delay=0) for name in ("one", "other"))
+    assert (len(one.share()), other.share()) == (32, [])
+    with monkeypatch.context() as patch, pytest.raises(coordlib.NoQuorum):
+        patch.setattr(one.group._keys, "holds_gen", Mock(side_effect=coordlib.NoQuorum("no leader")))
+        one.share()
+    taken = other.share()
+    order = next(order for order in range(500) if partition_of(f"order-{order}") in taken)
+    bad.add(pay(cluster, order))
+    other.until(other.group.parked)
+    other.lose_ephemeral_key()
+    pay(cluster, order)
+    last = pay(cluster, order + 1)
+    one.until(lambda: last in one.handled)
+    assert one.handled == [last]
 
 
 @pytest.mark.parametrize("attempts", [None, 1])

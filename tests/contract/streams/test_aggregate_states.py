@@ -231,7 +231,7 @@ UNUSUAL_VALUES: dict[str, Callable[[], object]] = {
     "identity": lambda: (Link(1), {Link(2), Link(3)}, {Link(4): 5}),
     "ordered": lambda: OrderedDict(b=1, a=[2]),
     "function": lambda: lambda: None,
-    "method": lambda: Entity().__hash__,
+    "method": lambda: [Entity().__hash__, [].append, [].__len__],
     "uncopyable": threading.Lock,
     "cycle": cycle,
     "chain": chain,

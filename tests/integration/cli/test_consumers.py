@@ -73,6 +73,10 @@ def test_an_event_that_needs_a_handler_is_listed_until_its_type_is_retired(cli, 
     worker.until(lambda: states(cli) == {1: "needs a handler"})
     cli("consumers retire mails refunded", code=1)
     assert "does not wait" in cli.errors
+    repaired = ManualWorker(cluster, "two", types=["Refunded"])
+    repaired.share()
+    assert states(cli) == {1: "catching up"}
+    repaired.lose_ephemeral_key()
     cli("consumers retire mails Refunded")
     worker.until(lambda: states(cli) == {})
 
