@@ -14,7 +14,6 @@ from pathlib import Path
 import httpx
 import psycopg
 import pytest
-from celery import Celery
 
 import coordlib
 from coordlib.testing.databases import PostgreSQLServer
@@ -243,9 +242,9 @@ def test_the_recipe_runs_one_task_for_each_committed_order(section: str, tmp_pat
         server.restart()
         broker.start()
         until(lambda: len(printed("succeeded in")) == 2)
-        with Celery(broker=broker.url, set_as_current=False, fixups=[]) as app:
-            app.send_task("shop.tasks.send_receipt", [first])
-            app.pool.force_close_all()
+        repeat = f"celery --app shop.tasks call shop.tasks.send_receipt --args [{first}]"
+        with laptop.running(repeat, tmp_path, **variables) as sender:
+            assert sender.wait() == 0
         until(lambda: len(printed("succeeded in")) == 3)
 
         assert printed(r"receipt for order (\d+)") == [str(first), str(second)]
