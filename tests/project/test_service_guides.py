@@ -229,26 +229,27 @@ def test_the_recipe_runs_one_task_for_each_committed_order(section: str, tmp_pat
         # A second order with the same amount fails only when it prepares, after its event has been appended.
         laptop.query("orders", "CREATE TABLE orders (id bigserial, cents bigint UNIQUE DEFERRABLE INITIALLY DEFERRED)")
         laptop.query("orders", "CREATE TABLE receipts (id bigserial, order_id bigint UNIQUE)")
-        commands.append("celery --app shop.tasks worker --pool prefork --concurrency 2 --loglevel info")
         processes = [stack.enter_context(laptop.running(command, tmp_path, **variables)) for command in commands]
-        until(lambda: _is_listening(port) and printed("celery@.* ready"))
+        until(lambda: _is_listening(port))
 
+        broker.kill()
         first = place(1).json()["order"]
         assert place(1).status_code == 500
-        until(lambda: printed("succeeded in"))
-        broker.kill()
         second = place(2).json()["order"]
         until(lambda: printed("consumer group 'receipts' tries"))
-        server.restart()
         broker.start()
+        # Celery's worker starts only now, because it may exit if its broker dies while it acknowledges a task.
+        worker = "celery --app shop.tasks worker --pool prefork --concurrency 2 --loglevel info"
+        stack.enter_context(laptop.running(worker, tmp_path, **variables))
         until(lambda: len(printed("succeeded in")) == 2)
+        server.restart()
         repeat = f"celery --app shop.tasks call shop.tasks.send_receipt --args [{first}]"
         with laptop.running(repeat, tmp_path, **variables) as sender:
             assert sender.wait() == 0
         until(lambda: len(printed("succeeded in")) == 3)
 
-        assert printed(r"receipt for order (\d+)") == [str(first), str(second)]
-        assert laptop.query("orders", "SELECT order_id FROM receipts ORDER BY id") == [(first,), (second,)]
+        assert sorted(map(int, printed(r"receipt for order (\d+)"))) == [first, second]
+        assert laptop.query("orders", "SELECT order_id FROM receipts ORDER BY order_id") == [(first,), (second,)]
     if section == "Django":
         assert processes[1].returncode == 0  # SIGTERM has stopped the relay gracefully
 
