@@ -119,23 +119,28 @@ class Handlers:
         Raise `CoordError` if a message that the handler has deferred is not published. The next call for the event
         first tries that message again, and does not call a handler that has already returned.
         """
-        key = event.position, event.id
-        with self._owed_lock:
-            owed = self._owed.pop(key, None) or OwedMessages()
+        owed = self._take(event) or OwedMessages()
         try:
             yield from owed.attempt_gen(Do(partial(self._call, event), partial(self._call_async, event)))
         except Exception:
-            self._keep(key, owed)
+            self._keep(event, owed)
             raise
         owed.is_open = False
 
-    def _keep(self, key: tuple[int, object], owed: OwedMessages) -> None:
+    def _take(self, event: Event) -> OwedMessages | None:
+        """Remove and return what the previous attempt at `event` has left."""
+        if not self._owed:
+            return None
+        with self._owed_lock:
+            return self._owed.pop((event.position, event.id), None)
+
+    def _keep(self, event: Event, owed: OwedMessages) -> None:
         """Keep what a failed attempt has left for the next one."""
         if owed.is_blank:
             owed.is_open = False
             return
         with self._owed_lock:
-            self._owed[key] = owed
+            self._owed[event.position, event.id] = owed
             if len(self._owed) > OWING_EVENTS_MAX:
                 oldest = self._owed.pop(next(iter(self._owed)))
                 oldest.is_open = False

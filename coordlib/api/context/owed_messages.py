@@ -68,13 +68,15 @@ class OwedMessages:
         self.loop = running_loop()
         token = current_owed_messages.set(self)
         try:
-            yield from self._publish_gen()
+            if not self.is_blank:
+                yield from self._publish_gen()
             if self._loss or not self._has_handler_returned:
                 self._loss = ""
                 self._has_handler_returned = False
                 yield call_handler
                 self._has_handler_returned = True
-                yield from self._publish_gen()
+                if self._messages or self.unfinished:
+                    yield from self._publish_gen()
             if self._loss:
                 raise CoordError(self._loss)
         finally:
