@@ -86,7 +86,9 @@ class InterruptAt:
             last = self._last_opcode.get(frame, "RESUME")
             self._last_opcode[frame] = dis.opname[frame.f_code.co_code[frame.f_lasti]]
             # JUMP_BACKWARD_NO_INTERRUPT, which `yield from` uses for its loop, does not check for signals.
-            if last.startswith(("RESUME", "CALL")) or last == "JUMP_BACKWARD":
+            # Nor does CALL_INTRINSIC, which runs when an unfinished generator is closed.
+            is_call = last.startswith("CALL") and not last.startswith("CALL_INTRINSIC")
+            if is_call or last in ("RESUME", "JUMP_BACKWARD"):
                 self._left -= 1
             if self._left == 0:
                 self.reached = True
