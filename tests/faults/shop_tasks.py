@@ -10,6 +10,8 @@ Customers place orders all the time, some of which are sold out. Meanwhile, in t
 
 Like a supervisor, this program only restarts what it has killed. In the end, the tasks that Redis has accepted, and the
 rows that they have written, must be those of exactly the orders that have committed.
+
+If a task is in the broker but its row is missing, Celery has lost it: see the end of docs/guide/outbox.md.
 """
 
 from __future__ import annotations
