@@ -382,7 +382,7 @@ def test_a_long_load_is_cached_even_if_its_transaction_runs_out_of_time() -> Non
 
 def class_with(library: str, name: str, kind: Any) -> Any:
     if library == "pydantic":
-        return pydantic.create_model("Part", **{name: (kind, ...)})  # type: ignore[call-overload]
+        return pydantic.create_model("Part", **{name: (kind, ...)})
     return (make_dataclass if library == "dataclasses" else msgspec.defstruct)("Part", [(name, kind)])
 
 
@@ -423,4 +423,4 @@ def test_the_error_for_a_renamed_field_of_a_map_advises_no_default(cluster: coor
     cluster.map("prices")["figs"] = [{"amount": 500}]
     part = class_with("dataclasses", "cents", int)
     with pytest.raises(ValueUnreadable, match=r"at \[0\] lacks 'cents', and has 'amount'.*restore its name"):
-        cluster.map("prices", value_type=list[part]).get("figs")  # type: ignore[valid-type]
+        cluster.map("prices", value_type=list[part]).get("figs")

@@ -311,7 +311,7 @@ def test_no_party_commits_a_read_that_has_missed_the_events_of_another(
     }
     for message, steps in mistakes.items():
         with pytest.raises(coordlib.CoordError, match=message), cluster.transaction(timeout=LONG):
-            route(within)(lambda steps=steps: [step() for step in steps])  # type: ignore[misc]
+            route(within)(lambda steps=steps: [step() for step in steps])
     assert types_in(cluster) == []
 
 
@@ -459,7 +459,7 @@ def test_the_refusal_of_any_other_write_names_that_write(cluster: coordlib.Clust
         }
         for message, write in writes.items():
             with pytest.raises(TransactionAborted, match=message), cluster.transaction(timeout=LONG):
-                call(cluster, lambda tx, write=write: write())  # type: ignore[misc]
+                call(cluster, lambda tx, write=write: write())
 
 
 @in_one_thread
