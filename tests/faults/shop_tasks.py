@@ -1,7 +1,7 @@
 """
 Check that every order of examples/shop gets its Celery task, whatever fails. Run this with `make shop-tasks`.
 
-Customers place orders all the time, some of which are sold out. Meanwhile, in this order:
+Customers place orders continuously, some of them for items that are sold out. These faults are injected in turn:
 
 1. Each program is killed, then each host with its member, and then everything at once.
 2. PostgreSQL is killed and restarted.

@@ -58,7 +58,7 @@ class PartitionProgress:
         self.done_up_to = latest(self.done_up_to, position)
 
     def to_claim(self, owner: str, attempted_up_to: int, passed: int = 0) -> Claim:
-        """Return the claim to store, which also acknowledges the events up to `passed`."""
+        """Return the claim to store. Its position is at least `passed`."""
         done = latest(self.done_up_to, passed)
         attempted_up_to = latest(self.suspect_up_to, attempted_up_to)
         if reaches(done, attempted_up_to):

@@ -51,7 +51,7 @@ def types_by_worker(items: Items) -> dict[str, frozenset[HandledType]]:
 
 
 def covers(types: Set[HandledType], name: str, stream: str | None) -> bool:
-    """Return True if `types` include the events called `name` in `stream`, or in all streams if that is None."""
+    """Return True if `types` include events of type `name` in `stream`, or in all streams if that is None."""
     category = None if stream is None else stream.partition("-")[0]
     return HandledType(name, None) in types or HandledType(name, category) in types
 
@@ -96,12 +96,12 @@ class WorkerTypes:
         return category if all(each.category == category for each in self.missing) else None
 
     def handles(self, name: str, stream: str) -> bool:
-        """Return True if the worker has a handler for the events called `name` in `stream`."""
+        """Return True if the worker has a handler for events of type `name` in `stream`."""
         is_in_category = self._group.category in (None, stream.partition("-")[0])
         return is_in_category and self._selection.find(name, stream) is not None
 
     def lacks(self, name: str, stream: str) -> bool:
-        """Return True if the events called `name` in `stream` have to wait for another worker."""
+        """Return True if events of type `name` in `stream` have to wait for another worker."""
         return covers(self.missing, name, stream) and not self.handles(name, stream)
 
 

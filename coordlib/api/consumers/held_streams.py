@@ -176,7 +176,7 @@ class HeldStreams:
         return min(map(self._due_ms, self._all()), default=FOREVER_MS)
 
     def for_other_workers(self, partition: str) -> list[HeldEvent]:
-        """Return the holds in `partition` whose handlers this worker lacks, once it has resumed what it can."""
+        """Return the holds in `partition` for which this worker has no handler, unless it is still resuming others."""
         entries = self._entries.get(partition, {}).values()
         if any(not entry.hold.error and self._due_ms(entry) != FOREVER_MS for entry in entries):
             return []

@@ -32,7 +32,7 @@ class Rename(NamedTuple):
     path: tuple[str, ...]
 
     def describe(self, whole: str) -> str:
-        """Return a sentence without its full stop. `whole` is what it calls the value."""
+        """Describe the mismatch for an error message. `whole` names the value, such as "the event"."""
         place = f" at {self.place}" if self.place else ""
         missing = ", ".join(map(repr, self.missing))
         unknown = ", ".join(map(repr, self.unknown))

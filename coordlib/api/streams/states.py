@@ -110,7 +110,7 @@ _slots_if_plain_dataclass: Callable[[Any], list[str] | None] = cache(_find_slots
 
 
 class Difference(NamedTuple):
-    """A place at which two states differ, such as ".lines[3].count", and the value that each of them has there."""
+    """The path at which two states differ, such as ".lines[3].count", and their two values."""
 
     place: str
     one: Any

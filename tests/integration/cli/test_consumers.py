@@ -23,7 +23,7 @@ def cluster(solo):
 
 
 def failing_worker(cluster, **options):
-    """Return a worker that has set aside the events at 1 and 2, and the set of the positions at which it fails."""
+    """Return a worker that has parked events 1 and 2, and the mutable set of positions at which it fails."""
     bad = {1, 2}
     worker = ManualWorker(cluster, "one", lambda event: 1 / (event.position not in bad), **options)
     pay(cluster, 1, 2, 1)
