@@ -13,6 +13,7 @@ A map encodes its values in one of three ways:
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Generic, Never, TypeVar
 
 from coordlib.api.base import K, V
@@ -106,10 +107,18 @@ class HasValues(Generic[K, V]):
             raise self._unreadable_error(key, stored[0], unfit) from None
 
     def _is_equal(self, stored: bytes | None, expected: bytes | None) -> bool:
-        """Return True if `stored` represents the `expected` value, even if another version of the class wrote it."""
-        if stored is None or expected is None or not isinstance(self._codec, TypedCodec):
+        """
+        Return True if the encoded values are equal as Python compares them. None stands for a missing key.
+
+        Equal values can have different encodings, as `Decimal("0.00")` and `Decimal(0)` do, or two versions of a class.
+        A value that this map cannot read is equal to no other.
+        """
+        if stored is None or expected is None or stored == expected:
             return stored == expected
-        return versions.is_equal(self._codec, stored, expected)
+        with suppress(Exception):  # the application's codec and its `__eq__` may raise anything
+            if self._codec.decode(stored) == self._codec.decode(expected):
+                return True
+        return isinstance(self._codec, TypedCodec) and versions.is_equal(self._codec, stored, expected)
 
     def _unreadable_error(
         self, key: K, data: bytes, unfit: Unfit, advice: str = "Nothing was written. Use the version that wrote it"
