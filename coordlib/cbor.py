@@ -36,9 +36,12 @@ __all__ = [
     "ARRAY",
     "BYTES",
     "MALFORMED",
+    "MAP",
+    "TAG",
     "UINT",
     "UNCHECKED_SIZE_BYTES_MAX",
     "CBORError",
+    "Encoded",
     "Shape",
     "check_keys",
     "decode",
@@ -46,9 +49,11 @@ __all__ = [
     "encode",
     "encode_canonical",
     "encode_interruptibly",
+    "encode_with_parts",
     "heads",
     "measure",
     "read",
+    "read_head",
 ]
 
 DEPTH_MAX = 16
@@ -128,6 +133,25 @@ cbor2 prints the `KeyboardInterrupt` and continues, so the interrupt is lost. Na
 """
 
 
+class Encoded:
+    """An item that is already encoded, and that `encode_with_parts` writes as it is."""
+
+    __slots__ = ("data",)
+
+    def __init__(self, data: bytes) -> None:
+        self.data = data
+
+
+encode_with_parts: Callable[[Any], bytes] = functools.partial(
+    cbor2.dumps,
+    encoders={
+        **dict.fromkeys((list, tuple), cbor2.CBOREncoder.encode_array),
+        Encoded: lambda encoder, item: encoder.write(item.data),
+    },
+)
+"""A variant of `encode_interruptibly` for a value that contains `Encoded` items."""
+
+
 def encode_canonical(value: object) -> bytes:
     """Encode `value` deterministically, with the shortest floats and map keys sorted length-first (RFC 8949 §4.2.3)."""
     return cbor2.dumps(value, canonical=True)
@@ -186,7 +210,7 @@ def check_keys(data: bytes) -> None:
                 return
             items_left, is_map = outer.pop()
 
-        # Read the first byte of the head, as in `_read_head`, and check the item if it is a key.
+        # Read the first byte of the head, as in `read_head`, and check the item if it is a key.
         major = data[offset] >> 5
         argument = data[offset] & 31
         offset += 1
@@ -221,7 +245,7 @@ def check_keys(data: bytes) -> None:
 # --- inspecting data without decoding it ------------------------------------------------------------------
 
 
-def _read_head(data: bytes, offset: int) -> tuple[int, int, int]:
+def read_head(data: bytes, offset: int) -> tuple[int, int, int]:
     """Return the major type and the argument of the head at `offset` (RFC 8949 §3), and the offset of the next head."""
     major = data[offset] >> 5
     argument = data[offset] & 31
@@ -238,7 +262,7 @@ def heads(data: bytes) -> Iterator[tuple[int, int]]:
     """Yield the major type and the argument of each item, including nested ones. The data is not validated."""
     offset = 0
     while offset < len(data):
-        major, argument, offset = _read_head(data, offset)
+        major, argument, offset = read_head(data, offset)
         yield major, argument
 
 
@@ -249,7 +273,7 @@ def _shortcut(first_byte: int) -> tuple[int, int]:
     A distance of 0 means that `measure` has to read the whole head. That is so for a string or an array whose length is
     not in the first byte, and for any map, because `measure` has to record that there is one.
     """
-    major, argument, distance = _read_head(bytes([first_byte]), 0)
+    major, argument, distance = read_head(bytes([first_byte]), 0)
     length_follows = major in (BYTES, TEXT, ARRAY) and (first_byte & 31) >= 24
     if major == MAP or length_follows:
         return 0, 0
@@ -293,7 +317,7 @@ def measure(data: bytes, items_max: int, length_max: int) -> Shape:
             items += children
             continue
         # There is no shortcut, so this is a map, a long array or a long string.
-        major, length, offset = _read_head(data, offset)
+        major, length, offset = read_head(data, offset)
         if major >= ARRAY:  # an array or a map
             if major == MAP:
                 has_map = True

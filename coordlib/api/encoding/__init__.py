@@ -5,6 +5,10 @@ The encoding of the application's keys and values as bytes.
 * `value_types` encodes values whose type the application has declared, such as a dataclass. It first turns them into
   built-in types with `converters`, which are built from the type annotations that `hints` inspects.
   `plain_types` converts types such as int, and `models` converts the classes of pydantic and msgspec.
+  `texts` converts the values that are stored as text, and `equality` checks that a value comes back unchanged.
+* `fields` finds the objects in a stored value, for `renames`, which handles renamed fields, and for `unions`.
+* `calls` encodes the arguments and results of services, with `marks`, and checks their `constraints`.
+* `descriptions` describes a type, so that a change of it can be noticed.
 * `values` is the base class of maps, which chooses between those two encodings and the application's own codec.
 * `versions` keeps a write from erasing fields that another version of the application's class has stored.
 * `unfit` has the error that these modules raise for a part of a value that they cannot store or restore.

@@ -3,7 +3,7 @@ The canonical encoding of map keys and values, which is the same on every machin
 
 Values are encoded as CBOR (RFC 8949), with the cbor2 library. The encoding has to be *canonical*, which means that a
 value has only one encoding, because `compare_and_set` compares the encoded bytes. The arguments and results of services
-use the same encoding.
+use the same encoding, except that their dicts keep their order (see `calls`).
 
 A value is decoded exactly as it was written. It must have one of these types, and subclasses are not accepted:
 
@@ -13,7 +13,8 @@ A value is decoded exactly as it was written. It must have one of these types, a
 
 Two values have the same encoding if they are equal and Python also prints them the same way. The following therefore
 differ: 1, 1.0 and True; [1] and (1,); Decimal("1.0") and Decimal("1.00"); 12:00 UTC and 14:00+02:00. An aware datetime
-keeps its `ZoneInfo`. For any other kind of time zone, only the UTC offset is kept.
+keeps its `ZoneInfo`, and gets one in place of a named zone of dateutil or pendulum. For any other kind of time zone,
+only the UTC offset is kept.
 
 Values of other types are rejected before they are sent. To store them, give the map a `Codec`.
 
@@ -30,6 +31,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import cbor2
 
 from coordlib import cbor
+from coordlib.api.encoding.marks import Marks, encode_name
 from coordlib.api.encoding.tags import OBJECT_TAG, TAG_DECODERS, to_tagged_item
 from coordlib.api.encoding.unfit import Unfit
 from coordlib.config.model import plain_name
@@ -70,23 +72,24 @@ def check_value(value: Any) -> None:
     _ValueWalker().convert(value)
 
 
-def encode_value(value: Any, root: str = "value") -> bytes:
+def encode_value(value: Any, root: str = "value", *, keeps_order: bool = False, marks: Marks | None = None) -> bytes:
     """
     Encode a value canonically.
 
     Args:
         root: The name of the value in error messages, as in "value['lines'][3] cannot be stored".
+        keeps_order: If True, the keys of dicts are not sorted, which is the only difference in the result.
+        marks: The marks for the keys of dicts, which need `keeps_order`.
 
     Raises:
         UsageError: Part of the value cannot be stored, or its encoding is longer than 1 MiB.
     """
-    walker = _ValueWalker()
+    walker = _OrderedWalker(marks or {}) if keeps_order else _ValueWalker()
     try:
         converted = walker.convert(value)
     except Unfit as unfit:
         raise unfit.refusal(root) from None
-    encode = cbor.encode_interruptibly if walker.has_arrays else cbor.encode
-    data = encode(converted, canonical=walker.needs_canonical_mode)
+    data = walker.encode(converted)
     if len(data) > VALUE_SIZE_BYTES_MAX:
         raise too_large("the value", "value_size_bytes_max", VALUE_SIZE_BYTES_MAX, len(data))
     return data
@@ -122,9 +125,14 @@ class _ValueWalker:
             need the slower `cbor.encode_interruptibly`.
     """
 
+    sorts_keys = True
     needs_canonical_mode = False
     has_arrays = False
     _size_bytes_min = 0  # a lower bound on the encoded size of the parts visited so far
+
+    def encode(self, converted: Any) -> bytes:
+        encode = cbor.encode_interruptibly if self.has_arrays else cbor.encode
+        return encode(converted, canonical=self.needs_canonical_mode)
 
     def convert(self, value: Any, depth: int = 0) -> Any:
         """
@@ -147,18 +155,22 @@ class _ValueWalker:
         elif kind is float:
             if not math.isfinite(value):
                 raise Unfit(f"{value} is not a finite number; use None or a str")
-            self.needs_canonical_mode = True  # only the canonical mode picks the shortest form of a float
+            return self._convert_float(value)
         elif kind is list:
             return self._convert_items(value, depth)
         elif kind is dict:
             return self._convert_dict(value, depth)
         elif kind is tuple:
             return cbor2.CBORTag(OBJECT_TAG, ["python/tuple", *self._convert_items(value, depth)])
-        elif value is not None and kind is not bytes and kind is not bool:
+        elif value is not None and kind is not bytes and kind is not bool and kind is not cbor.Encoded:
             return to_tagged_item(value)
         return value
 
-    def _convert_dict(self, value: dict[Any, Any], depth: int) -> dict[str, Any]:
+    def _convert_float(self, value: float) -> Any:
+        self.needs_canonical_mode = True  # only the canonical mode picks the shortest form of a float
+        return value
+
+    def _convert_dict(self, value: dict[Any, Any], depth: int) -> dict[Any, Any]:
         if depth == DEPTH_MAX:
             raise Unfit(_TOO_DEEP)
         for key in value:
@@ -166,7 +178,7 @@ class _ValueWalker:
                 raise Unfit(f"keys of a dict must be str, and it has {key!r:.50}")
         converted = {}
         # Canonical CBOR orders the keys by their length, and keys of equal length by their content.
-        keys = sorted(sorted(value), key=len) if len(value) > 1 else value
+        keys = sorted(sorted(value), key=len) if len(value) > 1 and self.sorts_keys else value
         for key in keys:
             self._size_bytes_min += len(key)
             try:
@@ -191,6 +203,33 @@ class _ValueWalker:
                 unfit.path.append(f"[{index}]")
                 raise
         return converted
+
+
+class _OrderedWalker(_ValueWalker):
+    """A traversal that leaves the keys of dicts in their order, and so cannot use cbor2's canonical mode."""
+
+    sorts_keys = False
+
+    def __init__(self, marks: Marks) -> None:
+        self._marks = marks
+
+    def encode(self, converted: Any) -> bytes:
+        return cbor.encode_with_parts(converted)
+
+    def _convert_float(self, value: float) -> Any:
+        # A float with a longer mantissa than single precision has only one form.
+        is_short = (math.frexp(value)[0] * (1 << 24)).is_integer()
+        return cbor.Encoded(cbor.encode_canonical(value)) if is_short else value
+
+    def _convert_dict(self, value: dict[Any, Any], depth: int) -> dict[Any, Any]:
+        converted = super()._convert_dict(value, depth)
+        marks = self._marks.get(id(value))
+        if not marks:
+            return converted
+        return {
+            cbor.Encoded(encode_name(name, marks[name])) if name in marks else name: part
+            for name, part in converted.items()
+        }
 
 
 def _check_text(value: str) -> None:

@@ -3,7 +3,7 @@ Conversion between values of a declared type and their *stored form*, which cons
 
 For example, the stored form of a dataclass is a dict of its fields, and that of a set is a sorted list.
 
-A *converter* is a function that either stores a value or, if `is_restoring` is true, restores it. `converter_for`
+A *converter* is a function that either stores a value or restores it, depending on its `Mode`. `converter_for`
 inspects an annotation once, and composes a converter from the converters of its parts. A converter raises `Unfit` if
 the value does not match the type, and each enclosing converter adds its field or index to the error's `path`.
 
@@ -17,23 +17,35 @@ from __future__ import annotations
 
 from collections import abc
 from collections.abc import Callable, Collection, Iterable, Iterator
-from enum import Enum
+from contextlib import suppress
+from datetime import date
+from enum import Enum, auto
 from functools import cache, partial
 from itertools import groupby, repeat
 from operator import methodcaller
 from typing import Any, Final, Literal, NamedTuple, NoReturn, TypeAlias, Union, get_args, get_origin, is_typeddict
+from uuid import UUID
 
 from coordlib.api.encoding.codec import encode_value
+from coordlib.api.encoding.fields import stored_fields
 from coordlib.api.encoding.hints import field_names, field_types, is_alias, resolve, target_of, unsupported, unwrap
 from coordlib.api.encoding.models import dump_model, dump_struct, struct_builder, validate_model
 from coordlib.api.encoding.plain_types import PLAIN_TYPES, plain_converter
-from coordlib.api.encoding.tags import DECIMAL_DIGITS_MAX
-from coordlib.api.encoding.unfit import Unfit, call_or_refuse, expect, invalid
+from coordlib.api.encoding.texts import TEXT_FORMS, parse_key
+from coordlib.api.encoding.unfit import Unfit, UnknownClass, call_or_refuse, expect, invalid
+from coordlib.api.encoding.unions import is_exempt, shares_no_field
 from coordlib.errors import UsageError
 
-__all__ = ["Converter", "converter_for", "has_classes"]
+__all__ = ["Converter", "Mode", "converter_for", "has_classes"]
 
 Converter: TypeAlias = Callable[[Any], Any]
+
+
+class Mode(Enum):
+    RESTORE = auto()
+    STORE = auto()
+    STORE_IN_ORDER = auto()  # for `keeps_order`; only msgspec sorts anything before `codec` does
+    DESCRIBE = auto()  # like STORE, but without `texts` other than integer keys, or generic bases (see `descriptions`)
 
 
 EQUAL_HASHES_MAX: Final = 64
@@ -43,12 +55,12 @@ _DICTS: Final = (dict, abc.Mapping, abc.MutableMapping)
 # Each annotation for a set, with the class of the set that is restored.
 _SETS: Final[dict[type, Any]] = {set: set, frozenset: frozenset, abc.Set: frozenset, abc.MutableSet: set}
 _SEQUENCES: Final = (list, tuple, abc.Sequence, abc.MutableSequence)
-_BUILT_IN: Final = frozenset([*PLAIN_TYPES, *_DICTS, *_SETS, *_SEQUENCES, Any, Union])
+_BUILT_IN: Final = frozenset([*PLAIN_TYPES, *TEXT_FORMS, *_DICTS, *_SETS, *_SEQUENCES, Any, Union])
 
 
-def converter_for(kind: Any, *, is_restoring: bool) -> Converter:
+def converter_for(kind: Any, mode: Mode) -> Converter:
     """
-    Return a function that converts a value of type `kind` to its stored form or, if `is_restoring` is true, back.
+    Return a function that converts a value of type `kind` to its stored form, or back.
 
     The function raises Unfit if a value does not match the type. A type that cannot be stored is only refused, with
     Unfit or UsageError, when a value needs it.
@@ -62,24 +74,26 @@ def converter_for(kind: Any, *, is_restoring: bool) -> Converter:
     if kind is Any:
         return lambda value: value
     if is_alias(kind):
-        return partial(_follow_alias, kind, is_restoring)  # resolved on first use, because it may refer to itself
+        return partial(_follow_alias, kind, mode)  # resolved on first use, because it may refer to itself
     if origin is Union:
-        return _union_converter(kind, is_restoring)
+        return _union_converter(kind, mode)
     if origin is Literal:
-        return _literal_converter(arguments, is_restoring)
+        return _literal_converter(arguments, mode)
     if not isinstance(origin, type):
         return partial(_raise_unsupported, kind)  # not a class, so there is no way to store it
     if origin in PLAIN_TYPES:
         return plain_converter(origin)
+    if origin in TEXT_FORMS and mode is not Mode.DESCRIBE:
+        return _text_converter(origin, mode)
     if origin in _DICTS:
-        return _dict_converter(arguments, is_restoring)
+        return _dict_converter(arguments, mode)
     if origin in _SETS:
-        return _set_converter(origin, arguments, is_restoring)
+        return _set_converter(origin, arguments, mode)
     if origin in _SEQUENCES:
-        return _sequence_converter(origin, arguments, is_restoring)
-    if is_restoring:
+        return _sequence_converter(origin, arguments, mode)
+    if mode is Mode.RESTORE:
         return _class_restorer(origin, arguments)
-    return _class_storer(origin, arguments)
+    return _class_storer(origin, arguments, mode)
 
 
 def has_classes(kind: Any) -> bool:
@@ -93,23 +107,30 @@ def has_classes(kind: Any) -> bool:
         return True
 
 
+def _text_converter(kind: type, mode: Mode) -> Converter:
+    form = TEXT_FORMS[kind]
+    if mode is Mode.RESTORE:
+        return lambda text: call_or_refuse(kind.__name__, form.parse, expect(str, text))
+    return lambda value: form.format(expect(kind, value))
+
+
 # --- aliases, literals and unions -------------------------------------------------------------------------
 
 
-def _follow_alias(alias: Any, is_restoring: bool, value: Any) -> Any:
-    return _alias_converter(alias, is_restoring)(value)
+def _follow_alias(alias: Any, mode: Mode, value: Any) -> Any:
+    return _alias_converter(alias, mode)(value)
 
 
 @cache
-def _alias_converter(alias: Any, is_restoring: bool) -> Converter:
-    return converter_for(target_of(alias), is_restoring=is_restoring)
+def _alias_converter(alias: Any, mode: Mode) -> Converter:
+    return converter_for(target_of(alias), mode)
 
 
-def _literal_converter(options: tuple[Any, ...], is_restoring: bool) -> Converter:
+def _literal_converter(options: tuple[Any, ...], mode: Mode) -> Converter:
     """Return a converter that accepts only the `options` of a `Literal`. An Enum member is stored as its value."""
     stored = [option.value if isinstance(option, Enum) else option for option in options]
-    inputs = stored if is_restoring else options
-    outputs = options if is_restoring else stored
+    inputs = stored if mode is Mode.RESTORE else options
+    outputs = options if mode is Mode.RESTORE else stored
     pairs = list(zip(inputs, outputs, strict=True))
 
     def convert(value: Any) -> Any:
@@ -135,22 +156,24 @@ class _Option(NamedTuple):
         return self.kind is not dict, mismatched_fields
 
 
-def _union_converter(union: Any, is_restoring: bool) -> Converter:
+def _union_converter(union: Any, mode: Mode) -> Converter:
     """
     Return a converter that uses the first type in `union` that accepts a value.
 
     The value's own type is tried first, so `float | int` keeps 1 an int. For a dict, classes are tried in order of how
-    closely their fields match, so with `Card | Transfer`, a dict that has the fields of `Transfer` tries that first.
+    closely their fields match, so with `Card | Transfer`, a dict that has the fields of `Transfer` tries that first. A
+    class never takes a stored dict with which it shares no field.
     """
     options = []
     for argument in get_args(union):
         kind = resolve(argument)
-        options.append(_Option(kind, get_origin(kind) or kind, converter_for(argument, is_restoring=is_restoring)))
+        options.append(_Option(kind, get_origin(kind) or kind, converter_for(argument, mode)))
     # The order in which to try the options, by the class of the value: the option for that very class comes first.
     classes = [option.kind for option in options if isinstance(option.kind, type)]
     options_by_class = {kind: sorted(options, key=lambda option: option.kind is not kind) for kind in classes}
     # A dict never matches a plain type such as int. Search a list, because a kind may be unhashable.
     options_for_dicts = [option for option in options if option.kind not in list(PLAIN_TYPES)]
+    needs_shared_field = mode is Mode.RESTORE and not is_exempt(union)
 
     def convert(value: Any) -> Any:
         if type(value) is dict:
@@ -160,10 +183,14 @@ def _union_converter(union: Any, is_restoring: bool) -> Converter:
         refusals = []
         for option in candidates:
             try:
-                return option.convert(value)
+                converted = option.convert(value)
             except Unfit as unfit:
-                if unfit.path:  # the type itself matched, but one of its parts did not
+                if unfit.path or isinstance(unfit, UnknownClass):  # the type matched, but one of its parts did not
                     refusals.append(unfit)
+                continue
+            if not (needs_shared_field and type(value) is dict and shares_no_field(converted, value)):
+                return converted
+            refusals.append(UnknownClass(value))
         if refusals:  # report the option that got furthest into the value
             raise max(refusals, key=lambda unfit: len(unfit.path))
         raise Unfit(f"it must be {union}, and is {type(value).__name__}")
@@ -174,11 +201,11 @@ def _union_converter(union: Any, is_restoring: bool) -> Converter:
 # --- collections ------------------------------------------------------------------------------------------
 
 
-def _dict_converter(arguments: tuple[Any, ...], is_restoring: bool) -> Converter:
+def _dict_converter(arguments: tuple[Any, ...], mode: Mode) -> Converter:
     key_kind = arguments[0] if arguments else Any
     item_kind = arguments[1] if len(arguments) > 1 else Any
-    convert_key = _key_converter(key_kind, is_restoring)
-    convert_item = converter_for(item_kind, is_restoring=is_restoring)
+    convert_key = _key_converter(key_kind, mode)
+    convert_item = converter_for(item_kind, mode)
 
     def convert(value: Any) -> dict[Any, Any]:
         mapping = expect(abc.Mapping, value)
@@ -190,33 +217,34 @@ def _dict_converter(arguments: tuple[Any, ...], is_restoring: bool) -> Converter
     return convert
 
 
-def _key_converter(kind: Any, is_restoring: bool) -> Converter:
-    """Return a converter for the keys of a dict. Integer keys are stored as strings, as in JSON."""
-    convert = converter_for(kind, is_restoring=is_restoring)
+def _key_converter(kind: Any, mode: Mode) -> Converter:
+    """Return a converter for the keys of a dict. Integers, UUIDs and dates are stored as strings, as in JSON."""
+    convert = converter_for(kind, mode)
+    stored_as_text = (int,) if mode is Mode.DESCRIBE else (int, UUID, date)
 
     def store(key: Any) -> Any:
         try:
             stored = convert(key)
         except Unfit as unfit:
             raise _wrong_key(key, unfit) from None
-        return str(stored) if type(stored) is int else stored
+        return str(stored) if type(stored) in stored_as_text else stored
 
     def restore(key: Any) -> Any:
         try:
             return convert(key)
         except Unfit as unfit:
             # A stored key such as "7" does not fit an integer type as it is, so try it again as a number.
-            is_number = type(key) is str and len(key) <= DECIMAL_DIGITS_MAX and key.removeprefix("-").isdecimal()
-            if is_number:
-                return convert(int(key))
+            for parsed in parse_key(key) if type(key) is str else ():
+                with suppress(Unfit):
+                    return convert(parsed)
             raise _wrong_key(key, unfit) from None
 
-    return restore if is_restoring else store
+    return restore if mode is Mode.RESTORE else store
 
 
-def _set_converter(origin: type, arguments: tuple[Any, ...], is_restoring: bool) -> Converter:
+def _set_converter(origin: type, arguments: tuple[Any, ...], mode: Mode) -> Converter:
     """Return a converter for a set, which is stored as a sorted list."""
-    convert_item = converter_for(arguments[0] if arguments else Any, is_restoring=is_restoring)
+    convert_item = converter_for(arguments[0] if arguments else Any, mode)
 
     def store(value: Any) -> list[Any]:
         expect(origin, value)
@@ -229,13 +257,13 @@ def _set_converter(origin: type, arguments: tuple[Any, ...], is_restoring: bool)
         _check_hashes(items)
         return call_or_refuse("set", _SETS[origin], items)
 
-    return restore if is_restoring else store
+    return restore if mode is Mode.RESTORE else store
 
 
-def _sequence_converter(origin: type, arguments: tuple[Any, ...], is_restoring: bool) -> Converter:
+def _sequence_converter(origin: type, arguments: tuple[Any, ...], mode: Mode) -> Converter:
     """Return a converter for a list or tuple. A tuple like `tuple[int, str]` has one converter for each item."""
     has_fixed_length = origin is tuple and bool(arguments) and arguments[-1] is not ...
-    converters = [converter_for(kind, is_restoring=is_restoring) for kind in arguments or [Any]]
+    converters = [converter_for(kind, mode) for kind in arguments or [Any]]
 
     def convert(value: Any) -> Any:
         expect(origin, value)
@@ -278,17 +306,17 @@ def _check_hashes(items: Collection[Any]) -> None:
 # --- classes ----------------------------------------------------------------------------------------------
 
 
-def _class_storer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
+def _class_storer(kind: Any, arguments: tuple[Any, ...], mode: Mode) -> Converter:
     """Return a converter from an instance of `kind` to its stored form, which is normally a dict of its fields."""
     if is_typeddict(kind):
-        return _typed_dict_storer(kind, arguments)
+        return _typed_dict_storer(kind, arguments, mode)
     if issubclass(kind, Enum):
         return lambda member: _expect_exactly(kind, member).value
     if hasattr(kind, "model_dump"):  # pydantic
         return lambda model: call_or_refuse(kind.__name__, dump_model, _expect_exactly(kind, model))
     if hasattr(kind, "__struct_fields__"):  # msgspec
-        return _struct_storer(kind, arguments)
-    return _record_storer(kind, arguments)  # a *record* is a dataclass or a named tuple
+        return _struct_storer(kind, arguments, mode)
+    return _record_storer(kind, arguments, mode)  # a *record* is a dataclass or a named tuple
 
 
 def _class_restorer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
@@ -305,46 +333,48 @@ def _class_restorer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
 
 
 @cache
-def _field_converters(kind: Any, arguments: tuple[Any, ...], is_restoring: bool) -> dict[str, Converter]:
+def _field_converters(kind: Any, arguments: tuple[Any, ...], mode: Mode) -> dict[str, Converter]:
     """
     Return the converter for each field of the class `kind`.
 
     This is only called when the first value arrives, because a field may refer to a class that is defined later.
     """
-    return {name: converter_for(hint, is_restoring=is_restoring) for name, hint in field_types(kind, arguments).items()}
+    hints = field_types(kind, arguments, follows_bases=mode is not Mode.DESCRIBE)
+    return {name: converter_for(hint, mode) for name, hint in hints.items()}
 
 
-def _typed_dict_storer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
-    convert_undeclared = converter_for(Any, is_restoring=False)
+def _typed_dict_storer(kind: Any, arguments: tuple[Any, ...], mode: Mode) -> Converter:
+    convert_undeclared = converter_for(Any, mode)
 
     def store(value: Any) -> dict[Any, Any]:
-        converters = _field_converters(kind, arguments, is_restoring=False)
+        converters = _field_converters(kind, arguments, mode)
         expect(dict, value)
         return _convert_items(value.items(), (converters.get(name, convert_undeclared) for name in value))
 
     return store
 
 
-def _struct_storer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
+def _struct_storer(kind: Any, arguments: tuple[Any, ...], mode: Mode) -> Converter:
     """Return a converter from a msgspec struct to its stored form."""
     restore = _class_restorer(kind, arguments)
+    dump = partial(dump_struct, keeps_order=mode is Mode.STORE_IN_ORDER)
 
     def store(struct: Any) -> Any:
         _expect_exactly(kind, struct)
         # A struct does not validate its fields when it is constructed, only when it is restored.
-        validated = restore(dump_struct(struct))
-        return dump_struct(validated)
+        validated = restore(dump(struct))
+        return dump(validated)
 
     return store
 
 
-def _record_storer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
+def _record_storer(kind: Any, arguments: tuple[Any, ...], mode: Mode) -> Converter:
     """Return a converter from a dataclass or named tuple to a dict."""
 
     def store(value: Any) -> dict[str, Any]:
         _expect_exactly(kind, value)
         parts = {}
-        for name, convert in _field_converters(kind, arguments, is_restoring=False).items():
+        for name, convert in _field_converters(kind, arguments, mode).items():
             try:
                 part = getattr(value, name)
             except Exception as error:
@@ -364,7 +394,7 @@ def _record_restorer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
     construct = _constructor(kind)
 
     def restore(stored: Any) -> Any:
-        converters = _field_converters(kind, arguments, is_restoring=True)
+        converters = _field_converters(kind, arguments, Mode.RESTORE)
         parts = {}
         for name, part in expect(dict, stored).items():
             if name in converters:
@@ -388,19 +418,23 @@ def _constructor(kind: Any) -> Callable[..., Any]:
     Unlike the class itself, it insists on the required keys of a TypedDict, and accepts dataclass fields with
     `init=False`. Those are set after construction, even if the class is frozen.
     """
-    required: set[str] = getattr(kind, "__required_keys__", set())
+    has_required_keys = bool(getattr(kind, "__required_keys__", ()))
     not_in_init = [name for name, field in getattr(kind, "__dataclass_fields__", {}).items() if not field.init]
+    # The constructor of a pydantic dataclass expects the aliases of its fields.
+    has_aliases = hasattr(kind, "__pydantic_fields__") and any(field.aliases for field in stored_fields(kind).values())
 
     def construct(**parts: Any) -> Any:
-        if missing := required - parts.keys():
-            raise ValueError(f"it lacks {min(missing)!r}")
+        if has_required_keys and not kind.__required_keys__ <= parts.keys():
+            missing = [name for name, field in stored_fields(kind).items() if field.is_required and name not in parts]
+            if missing:
+                raise ValueError(f"it lacks {min(missing)!r}")
         set_later = {name: parts.pop(name) for name in not_in_init if name in parts}
-        instance = kind(**parts)
+        instance = validate_model(kind, parts) if has_aliases else kind(**parts)
         for name, part in set_later.items():
             object.__setattr__(instance, name, part)
         return instance
 
-    return construct if required or not_in_init else kind
+    return construct if has_required_keys or not_in_init or has_aliases else kind
 
 
 # --- refusals ---------------------------------------------------------------------------------------------

@@ -11,12 +11,15 @@ from annotationlib import Format, get_annotations
 from collections.abc import Callable, Iterable
 from dataclasses import fields
 from functools import cache
-from types import NoneType
+from types import NoneType, get_original_bases
 from typing import (
     Annotated,
     Any,
     Final,
     NewType,
+    NotRequired,
+    ReadOnly,
+    Required,
     TypeVar,
     get_args,
     get_origin,
@@ -26,7 +29,7 @@ from typing import (
 
 from coordlib.errors import UsageError
 
-__all__ = ["field_names", "field_types", "is_alias", "resolve", "target_of", "unsupported", "unwrap"]
+__all__ = ["field_names", "field_types", "is_alias", "resolve", "split_annotated", "target_of", "unsupported", "unwrap"]
 
 
 def unwrap(kind: Any) -> Any:
@@ -67,6 +70,21 @@ def resolve(kind: Any) -> Any:
     return resolve(target_of(kind)) if is_alias(kind) else kind
 
 
+def split_annotated(kind: Any) -> tuple[Any, list[Any]]:
+    """Return the underlying type like `resolve`, and the metadata of every `Annotated` on the way to it."""
+    metadata: list[Any] = []
+    while True:
+        if get_origin(kind) in (Annotated, Final, Required, NotRequired, ReadOnly):
+            kind, *items = get_args(kind)
+            metadata = items + metadata
+        elif isinstance(kind, NewType):
+            kind = kind.__supertype__
+        elif is_alias(kind):
+            kind = target_of(kind)
+        else:
+            return unwrap(kind), metadata
+
+
 def _substitute(hint: Any, type_arguments: dict[Any, Any]) -> Any:
     """Replace the type variables in `hint` with their arguments, or with Any if they have none."""
     if isinstance(hint, TypeVar):
@@ -93,26 +111,51 @@ def _find_field_names(kind: Any) -> Iterable[str] | None:
 field_names: Callable[[Any], Iterable[str] | None] = cache(_find_field_names)
 
 
-def _find_field_types(kind: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
+@cache
+def field_types(
+    kind: Any, arguments: tuple[Any, ...], *, include_extras: bool = False, follows_bases: bool = True
+) -> dict[str, Any]:
     """
     Return the type of each field of the class `kind`.
 
-    If the class is generic, `arguments` are its type arguments.
+    Args:
+        arguments: The type arguments of `kind`, if it is generic.
+        include_extras: If True, `Annotated` is kept.
+        follows_bases: If False, the type arguments of a base class such as `Page[Line]` are ignored.
     """
     names = field_names(kind)
     if names is None:
         raise unsupported(kind)
     try:
-        hints = get_type_hints(kind)
+        hints = get_type_hints(kind, include_extras=include_extras)
     except NameError as error:
         raise UsageError(f"{error}, which {kind.__name__} needs. Define both in a module, not in a function") from None
     except (TypeError, AttributeError, SyntaxError) as error:
         raise UsageError(f"an annotation of {kind.__name__} is not a type: {error}") from None
     type_arguments = dict(zip(getattr(kind, "__parameters__", ()), arguments, strict=False))
-    return {name: _substitute(hints.get(name, Any), type_arguments) for name in names}
+    types = {name: _substitute(hints.get(name, Any), type_arguments) for name in names}
+    for base in reversed(get_original_bases(kind)) if follows_bases else ():
+        origin = get_origin(base) or base
+        if isinstance(origin, type) and field_names(origin) and _has_generic_base(base):
+            base_arguments = tuple(_substitute(argument, type_arguments) for argument in get_args(base))
+            inherited = field_types(origin, base_arguments, include_extras=include_extras)
+            types.update({name: hint for name, hint in inherited.items() if _is_inherited(kind, origin, name)})
+    return types
 
 
-field_types: Callable[[Any, tuple[Any, ...]], dict[str, Any]] = cache(_find_field_types)
+def _has_generic_base(base: Any) -> bool:
+    return bool(get_args(base)) or (isinstance(base, type) and any(map(_has_generic_base, get_original_bases(base))))
+
+
+def _is_inherited(kind: Any, base: Any, name: str) -> bool:
+    """Return True if `kind` has the field `name` from `base`, and neither it nor another base declares it again."""
+    if is_typeddict(kind):  # it copies the annotations of its bases, and may not change them
+        return True
+
+    def owner(subclass: type) -> type | None:
+        return next((cls for cls in subclass.__mro__ if name in get_annotations(cls, format=Format.FORWARDREF)), None)
+
+    return owner(kind) is owner(base)
 
 
 def unsupported(kind: Any) -> UsageError:

@@ -7,11 +7,15 @@ This module imports neither library, because an application that has such a clas
 from __future__ import annotations
 
 import sys
+from collections import deque
 from collections.abc import Callable
+from datetime import datetime
 from functools import partial
 from typing import Any
+from zoneinfo import ZoneInfo
 
 from coordlib.api.encoding.codec import encode_value
+from coordlib.api.encoding.fields import is_model
 from coordlib.api.encoding.plain_types import NOT_JSON, PLAIN_TYPES
 from coordlib.api.encoding.unfit import call_or_refuse
 
@@ -24,13 +28,16 @@ def struct_builder(kind: Any, arguments: tuple[Any, ...]) -> Callable[[Any], Any
     return partial(sys.modules["msgspec"].convert, type=annotation, builtin_types=NOT_JSON, str_keys=True)
 
 
-def dump_struct(struct: Any) -> Any:
-    dump = partial(sys.modules["msgspec"].to_builtins, builtin_types=NOT_JSON, str_keys=True, order="deterministic")
+def dump_struct(struct: Any, *, keeps_order: bool) -> Any:
+    order = None if keeps_order else "deterministic"
+    dump = partial(sys.modules["msgspec"].to_builtins, builtin_types=NOT_JSON, str_keys=True, order=order)
     return call_or_refuse(type(struct).__name__, dump, struct)
 
 
 def validate_model(kind: Any, stored: Any) -> Any:
-    return kind.model_validate(stored, strict=False, by_alias=False, by_name=True)
+    """Build a model, or a pydantic dataclass, from its fields by name. `renames` has already applied the aliases."""
+    validate = kind.model_validate if is_model(kind) else kind.__pydantic_validator__.validate_python
+    return validate(stored, strict=False, by_alias=False, by_name=True)
 
 
 def dump_model(model: Any) -> Any:
@@ -48,4 +55,16 @@ def _to_storable(value: Any) -> Any:
         return kind(map(_to_storable, value))
     if isinstance(value, set | frozenset):
         return sorted(map(_to_storable, value), key=encode_value)
+    if _has_named_zone(value):  # an `OrderedDict` or a `deque`, for example, whose JSON would have only the offset
+        return _to_storable(dict(value) if isinstance(value, dict) else list(value))
     return sys.modules["pydantic_core"].to_jsonable_python(value)
+
+
+def _has_named_zone(value: Any) -> bool:
+    """Return True if `value` is a collection that contains a datetime with a `ZoneInfo`, at any depth."""
+    if not isinstance(value, dict | list | tuple | set | frozenset | deque):
+        return False
+    parts = value.values() if isinstance(value, dict) else value
+    return any(
+        (isinstance(part, datetime) and isinstance(part.tzinfo, ZoneInfo)) or _has_named_zone(part) for part in parts
+    )

@@ -1,5 +1,9 @@
 """
-Recognising a renamed field in stored data that its class cannot read.
+Renamed fields in stored data: reading them through pydantic's aliases, and recognising those that cannot be read.
+
+A field is stored under its name. If a record lacks that name, `apply_aliases` moves the value there from the first of
+the field's aliases that the record has. pydantic cannot do this itself, because it prefers an alias to the name, and so
+would confuse two fields if one has the name of the other as its alias.
 
 A missing field usually needs a default. But if the data also has a field that the class does not declare, one may be
 the old name of the other, and a default would silently replace the stored value. The error then gives other advice.
@@ -7,28 +11,64 @@ the old name of the other, and a default would silently replace the stored value
 
 from __future__ import annotations
 
-import math
-import sys
-from collections.abc import Iterator, Mapping, MutableMapping
-from dataclasses import MISSING, fields
-from functools import partial
-from itertools import repeat
-from typing import Any, NamedTuple, Union, get_args, get_origin
+from dataclasses import MISSING
+from typing import Any, NamedTuple, get_origin
 
-from coordlib.api.encoding.codec import decode_value
-from coordlib.api.encoding.hints import field_names, field_types, resolve
+from coordlib.api.encoding.fields import reachable, records, stored_fields
 from coordlib.errors import UsageError
 
-__all__ = ["Rename", "find_rename"]
+__all__ = ["Rename", "apply_aliases", "find_rename", "has_aliases"]
+
+
+def has_aliases(kind: Any) -> bool:
+    """Return True if any class in values of type `kind` has a field with an alias."""
+    origins = [get_origin(part) or part for part in reachable(kind)]
+    classes = [origin for origin in origins if isinstance(origin, type) and hasattr(origin, "__pydantic_fields__")]
+    return any(field.aliases for origin in classes for field in stored_fields(origin).values())
+
+
+def apply_aliases(kind: Any, stored: Any) -> None:
+    """Change a stored value of type `kind` in place, so that it has each field under its name and under no alias."""
+    for record in records(kind, stored):
+        declared = stored_fields(record.kind)
+        paths = [(name, path) for name, field in declared.items() for path in field.aliases]
+        found = [(name, _look_up(record.stored, path)) for name, path in paths]
+        for name, part in found:
+            if part is not MISSING:
+                record.stored.setdefault(name, part)
+        for _, path in paths:
+            if path[0] not in declared:
+                _remove(record.stored, path)
+
+
+def _look_up(stored: Any, path: tuple[str | int, ...]) -> Any:
+    for step in path:
+        if type(stored) not in (dict, list, tuple):
+            return MISSING
+        try:
+            stored = stored[step]
+        except LookupError, TypeError:
+            return MISSING
+    return stored
+
+
+def _remove(stored: Any, path: tuple[str | int, ...]) -> None:
+    """Remove what `path` leads to, and each dict that this empties. A list stays, because its items would move."""
+    step = path[0]
+    if type(stored) is not dict or step not in stored:
+        return
+    if len(path) > 1:
+        _remove(stored[step], path[1:])
+    if len(path) == 1 or stored[step] == {}:
+        del stored[step]
 
 
 class Rename(NamedTuple):
-    """A part of a stored value that lacks required fields and has unknown ones."""
+    """A record that lacks required fields and has unknown ones. `place` and `path` are those of the `Record`."""
 
-    place: str  # such as "['lines'][0]", or "" for the whole value
+    place: str
     missing: list[str]
     unknown: list[str]
-    # Expressions that lead to all such parts. Each but the last is iterated, and the next begins with one of its items.
     path: tuple[str, ...]
 
     def describe(self, whole: str) -> str:
@@ -38,78 +78,25 @@ class Rename(NamedTuple):
         unknown = ", ".join(map(repr, self.unknown))
         return f"{whole}{place} lacks {missing}, and has {unknown:.200}, which its class does not declare"
 
+    def advice(self, whole: str) -> str:
+        """Describe the mismatch, and say how a class can read a field under its old name."""
+        return (
+            f"{self.describe(whole)}. If a field was renamed, restore its name, or declare the old one with pydantic's "
+            f"Field(validation_alias=AliasChoices({self.missing[0]!r}, {self.unknown[0]!r:.50})) or msgspec's "
+            f"field(name={self.unknown[0]!r:.50})"
+        )
 
-class _StoredField(NamedTuple):
-    hint: Any
-    is_required: bool
 
-
-def find_rename(kind: Any, data: bytes) -> Rename | None:
-    """Return the first part of the encoded value `data` that seems to have a renamed field, if `kind` is its type."""
+def find_rename(kind: Any, stored: Any) -> Rename | None:
+    """Return the first part of a stored value that seems to have a renamed field, if `kind` is its type."""
     try:
-        return next(_renames(kind, decode_value(data), "", ("",)), None)
+        apply_aliases(kind, stored)
+        for record in records(kind, stored):
+            declared = stored_fields(record.kind)
+            missing = [name for name, field in declared.items() if field.is_required and name not in record.stored]
+            unknown = [name for name in record.stored if name not in declared]
+            if missing and unknown:
+                return Rename(record.place, missing, unknown, record.path)
     except UsageError:  # the type of some other part is not defined
-        return None
-
-
-def _renames(kind: Any, stored: Any, place: str, path: tuple[str, ...]) -> Iterator[Rename]:
-    def extended(step: str) -> tuple[str, ...]:
-        return (*path[:-1], path[-1] + step)
-
-    kind = resolve(kind)
-    origin = get_origin(kind) or kind
-    arguments = get_args(kind)
-    if origin is Union:
-        options = [resolve(option) for option in arguments]
-        if type(stored) is dict:  # like a converter, assume the class whose fields match most closely
-            options = [min(options, key=partial(_mismatch, stored))]
-        for option in options:
-            yield from _renames(option, stored, place, path)
-    elif type(stored) is dict and isinstance(origin, type) and field_names(origin) is not None:
-        declared = _stored_fields(origin, arguments)
-        missing = [name for name, field in declared.items() if field.is_required and name not in stored]
-        unknown = [name for name in stored if name not in declared]
-        if missing and unknown:
-            yield Rename(place, missing, unknown, path)
-        for name, field in declared.items():
-            yield from _renames(field.hint, stored.get(name), f"{place}[{name!r}]", extended(f".get({name!r}, {{}})"))
-    elif type(stored) is dict and arguments:
-        for key, item in stored.items():
-            yield from _renames(arguments[-1], item, f"{place}[{key!r}]", (*extended(".values()"), ""))
-    elif type(stored) in (list, tuple) and arguments:
-        has_fixed_length = origin is tuple and arguments[-1] is not ...
-        hints = arguments if has_fixed_length else repeat(arguments[0])
-        for index, (hint, item) in enumerate(zip(hints, stored, strict=False)):
-            item_path = extended(f"[{index}]") if has_fixed_length else (*path, "")
-            yield from _renames(hint, item, f"{place}[{index}]", item_path)
-
-
-def _mismatch(stored: dict[str, Any], option: Any) -> float:
-    """Return the number of fields in which `stored` differs from one of the types of a union."""
-    origin = get_origin(option) or option
-    if origin in (Any, dict, Mapping, MutableMapping):
-        return 0
-    names = field_names(origin)
-    return math.inf if names is None else len(stored.keys() ^ names)
-
-
-def _stored_fields(kind: Any, arguments: tuple[Any, ...]) -> dict[str, _StoredField]:
-    """Return the fields of the class `kind`, by the names under which they are stored."""
-    if hasattr(kind, "__pydantic_fields__"):
-        infos = kind.__pydantic_fields__.items()
-        return {name: _StoredField(info.annotation, info.is_required()) for name, info in infos}
-    if hasattr(kind, "__struct_fields__"):
-        infos = sys.modules["msgspec"].structs.fields(kind)
-        declared = {info.encode_name: _StoredField(info.type, info.required) for info in infos}
-        if tag_field := kind.__struct_config__.tag_field:
-            declared[tag_field] = _StoredField(Any, is_required=False)
-        return declared
-    hints = field_types(kind, arguments)
-    if hasattr(kind, "__dataclass_fields__"):
-        without_default = (field for field in fields(kind) if field.default is field.default_factory is MISSING)
-        required = {field.name for field in without_default if field.init}
-    elif hasattr(kind, "_field_defaults"):  # a named tuple
-        required = hints.keys() - kind._field_defaults
-    else:  # a TypedDict
-        required = kind.__required_keys__
-    return {name: _StoredField(hint, name in required) for name, hint in hints.items()}
+        pass
+    return None

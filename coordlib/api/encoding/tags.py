@@ -50,12 +50,14 @@ def to_tagged_item(value: Any) -> cbor2.CBORTag:
             return cbor2.CBORTag(OBJECT_TAG, ["python/datetime", value.isoformat()])
         if type(value.tzinfo) is ZoneInfo and value.tzinfo.key:
             return cbor2.CBORTag(OBJECT_TAG, ["python/datetime", value.isoformat(), value.tzinfo.key, value.fold])
-        # Only the UTC offset will be stored. A time that is repeated or skipped when the clocks change never equals a
-        # time in another zone (PEP 495), so it would not be decoded as an equal value.
+        # It will be decoded with another kind of zone. A time that is repeated or skipped when the clocks change never
+        # equals a time in another zone (PEP 495), so it would not be decoded as an equal value.
         if datetime.fromisoformat(value.isoformat()) != value:
             raise Unfit(
                 "the clocks of its time zone change then, so it equals no time with an offset; use ZoneInfo or UTC"
             )
+        if zone := _equivalent_zone(value):
+            return cbor2.CBORTag(OBJECT_TAG, ["python/datetime", value.isoformat(), zone, value.fold])
         return cbor2.CBORTag(_DATETIME_TAG, value.isoformat())
     if kind is date:
         return cbor2.CBORTag(_DATE_TAG, value.isoformat())
@@ -76,6 +78,23 @@ def to_tagged_item(value: Any) -> cbor2.CBORTag:
         f"its type is {kind.__name__}; use None, bool, int, float, str, bytes, list, tuple, dict, datetime, date, "
         "Decimal or UUID, or give the map a value_type or a codec"
     )
+
+
+def _equivalent_zone(value: datetime) -> str | None:
+    """
+    Return the name of the `ZoneInfo` that can replace the zone of `value`, if that is one of dateutil or pendulum.
+
+    With only its offset, adding a day to such a time would give another result across a change of the clocks. That is
+    not so with pytz, whose times keep their offset anyway.
+    """
+    if isinstance(value.tzinfo, ZoneInfo):
+        name = value.tzinfo.key
+    else:  # dateutil has no public attribute for this
+        name = str(getattr(value.tzinfo, "_filename", "")).rpartition("zoneinfo/")[2]
+    if not name or name.endswith("UTC") or name not in _known_zones():
+        return None
+    equivalent = value.replace(tzinfo=ZoneInfo(name))
+    return name if equivalent.utcoffset() == value.utcoffset() and equivalent == value else None
 
 
 # --- decoding: cbor2 passes each function the tag's content, and a flag that none of them needs -----------

@@ -10,7 +10,7 @@ from typing import Any
 
 from coordlib.errors import UsageError
 
-__all__ = ["Unfit", "call_or_refuse", "expect", "invalid"]
+__all__ = ["Unfit", "UnknownClass", "call_or_refuse", "expect", "invalid"]
 
 
 class Unfit(Exception):
@@ -20,9 +20,9 @@ class Unfit(Exception):
     `path` locates that part, innermost step first, as in ["[3]", ".lines"].
     """
 
-    def __init__(self, why: str) -> None:
+    def __init__(self, why: str, place: str = "") -> None:
         self.why = why
-        self.path: list[str] = []
+        self.path = [place] if place else []
 
     def place(self, root: str = "value") -> str:
         """Return the location of the part as an expression, such as "value.lines[3]"."""
@@ -31,6 +31,13 @@ class Unfit(Exception):
     def refusal(self, root: str = "value") -> UsageError:
         """Return the error that the application receives when it tries to store the value."""
         return UsageError(f"{self.place(root)} cannot be stored: {self.why}. Nothing was sent")
+
+
+class UnknownClass(Unfit):
+    """Raised when a stored record has no field in common with the class of a union that would otherwise take it."""
+
+    def __init__(self, stored: dict[str, Any], place: str = "") -> None:
+        super().__init__(f"no class of its union has any of its fields, {', '.join(map(repr, stored)):.200}", place)
 
 
 def expect(kind: type, value: Any) -> Any:

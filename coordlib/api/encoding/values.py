@@ -20,7 +20,7 @@ from coordlib.api.base import K, V
 from coordlib.api.encoding import versions
 from coordlib.api.encoding.codec import CANONICAL, Codec
 from coordlib.api.encoding.renames import find_rename
-from coordlib.api.encoding.unfit import Unfit
+from coordlib.api.encoding.unfit import Unfit, UnknownClass
 from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.cbor import CBORError
 from coordlib.config.model import plain_name
@@ -65,9 +65,11 @@ class HasValues(Generic[K, V]):
         try:
             value: V = self._codec.decode(data)
         except Unfit as unfit:
-            advice = "Give new fields a default"
-            if isinstance(self._codec, TypedCodec) and (rename := find_rename(self._codec.value_type, data)):
-                advice = f"{rename.describe('The value')}. If a field was renamed, restore its name"
+            advice = "Use the version that wrote it" if isinstance(unfit, UnknownClass) else "Give new fields a default"
+            if isinstance(self._codec, TypedCodec) and (
+                rename := find_rename(self._codec.value_type, CANONICAL.decode(data))
+            ):
+                advice = rename.advice("The value")
             raise self._unreadable_error(key, data, unfit, advice) from None
         except Exception as error:
             if self._is_builtin_codec and not isinstance(error, CBORError):

@@ -24,6 +24,7 @@ from itertools import chain
 from typing import Any
 
 from coordlib.api.encoding.codec import decode_value, encode_value
+from coordlib.api.encoding.texts import parse_key
 from coordlib.api.encoding.unfit import Unfit
 from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.cbor import CBORError
@@ -82,10 +83,13 @@ def merge(codec: TypedCodec, stored: bytes, new: bytes) -> bytes:
         return new
     old_object = codec.decode(stored)
     new_object = codec.decode(new)
-    combined = _merge_value(decode_value(stored), decode_value(known), decode_value(new), old_object, new_object)
-    merged = encode_value(combined)
+    new_form = decode_value(new)
+    # The stored form has no aliases, so the old name of a renamed field does not count as unknown, and is dropped.
+    combined = _merge_value(codec.stored_form(stored), decode_value(known), new_form, old_object, new_object)
+    has_own_order = encode_value(new_form) != new  # because of an `OrderedDict`
+    merged = encode_value(combined, keeps_order=has_own_order)
     # Reading the merged value back must give what the application has written.
-    if not is_equal(codec, merged, new):
+    if not is_equal(codec, merged, (has_own_order and _known_part(codec, new)) or new):
         raise Unfit("it has fields that this version does not know, and they would change the new value")
     return merged
 
@@ -101,11 +105,11 @@ def merge_all(codec: TypedCodec, stored: Sequence[bytes], new: Sequence[bytes]) 
         if data not in known_parts:
             _check_replaceable(data, new)
     merged = _merge_items(
-        stored=[decode_value(data) for data in known_parts],
+        stored=[codec.stored_form(data) for data in known_parts],
         known=[decode_value(data) for data in known_parts.values()],
         new=[decode_value(data) for data in new],
     )
-    return [encode_value(item) for item in merged]
+    return [encode_value(item, keeps_order=True) for item in merged]
 
 
 def _check_replaceable(unreadable: bytes, new: Sequence[bytes]) -> None:
@@ -230,9 +234,8 @@ def _decode_or_none(stored: bytes) -> Any:
 def _field_of(whole: Any, name: str) -> Any:
     """Return the field or dict entry of `whole` that is stored under `name`, or None if there is none."""
     if isinstance(whole, Mapping):
-        if name not in whole and name.isdecimal():  # integer keys are stored as strings
-            return whole.get(int(name))
-        return whole.get(name)
+        keys = chain([name], parse_key(name))  # other keys are stored as strings too
+        return next((whole[key] for key in keys if key in whole), None)
     if name in getattr(whole, "__struct_encode_fields__", ()):  # msgspec can rename fields
         name = whole.__struct_fields__[whole.__struct_encode_fields__.index(name)]
     return getattr(whole, name, None)

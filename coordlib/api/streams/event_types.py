@@ -20,7 +20,7 @@ from typing import (
 
 from coordlib.api.encoding.codec import decode_value, encode_value
 from coordlib.api.encoding.renames import Rename, find_rename
-from coordlib.api.encoding.unfit import Unfit
+from coordlib.api.encoding.unfit import Unfit, UnknownClass
 from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.api.stored_names import NameUse
 from coordlib.api.streams.events import NewEvent, RecordedEvent
@@ -120,17 +120,18 @@ class EventType:
             try:
                 for upcast in self._upcasters[stored.schema - 1 :]:  # the upcaster at index 0 reads version 1
                     fields = dict(upcast(fields))
-                data = encode_value(fields)
+                data = encode_value(fields, keeps_order=True)
             except Exception as error:
                 raise _unreadable(stored, f"an upcaster has failed with {error!r}") from error
         try:
             return self._codec.decode(data)
         except Unfit as unfit:
-            if rename := find_rename(self.event_class, data):
+            if rename := find_rename(self.event_class, decode_value(data)):
                 raise _unreadable(stored, _upcaster_advice(rename)) from None
-            raise _unreadable(
-                stored, f"{unfit.place('event')}: {unfit.why}. Give new fields a default, or `event` an upcaster"
-            ) from None
+            advice = "Give new fields a default, or `event` an upcaster"
+            if isinstance(unfit, UnknownClass):
+                advice = "Use the version that wrote it, or give `event` an upcaster"
+            raise _unreadable(stored, f"{unfit.place('event')}: {unfit.why}. {advice}") from None
 
 
 def _upcaster_advice(rename: Rename) -> str:

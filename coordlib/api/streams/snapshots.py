@@ -30,9 +30,10 @@ from hashlib import blake2b
 from typing import Any
 
 from coordlib.api.encoding.codec import decode_value, encode_value
+from coordlib.api.encoding.descriptions import describe
 from coordlib.api.encoding.hints import field_names
 from coordlib.api.encoding.unfit import Unfit
-from coordlib.api.encoding.value_types import TypedCodec, describe
+from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.api.streams.aggregates import SNAPSHOT
 from coordlib.api.streams.event_methods import EventMethod
 from coordlib.api.streams.events import NewEvent, RecordedEvent

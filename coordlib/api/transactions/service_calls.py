@@ -14,7 +14,6 @@ import itertools
 import os
 from collections.abc import Callable
 from functools import partial
-from hashlib import sha256
 from typing import Any, Final
 
 from coordlib.api.activities import ANY_WORK, Activity, ActivityKind
@@ -25,7 +24,7 @@ from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.read_checks import ReadCheck
 from coordlib.api.transactions.service_directory import HostDirectory
 from coordlib.api.transactions.service_errors import error_for_caller
-from coordlib.api.transactions.signatures import Operation
+from coordlib.api.transactions.signatures import Operation, digest_of
 from coordlib.errors import (
     CallLost,
     CallTimeout,
@@ -194,7 +193,7 @@ class ServiceCaller:
         return answer
 
     def _identify(self, operation: str, payload: bytes) -> list[object]:
-        return [(self._name, operation, sha256(payload).digest())]
+        return [(self._name, operation, digest_of(payload))]
 
     def _choose_host_and_call_gen(self, work: Work, operation: str, payload: bytes) -> OpGen[ServiceReply]:
         """Call the host that already takes part in the transaction, or find one if this is the first call."""

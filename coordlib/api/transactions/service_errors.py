@@ -98,7 +98,8 @@ def report_error(error: Exception, declared: Declared) -> ErrorReport:
     if not names or isinstance(error, CoordError):
         return report
     try:
-        state = encode_value({"args": list(error.args), "attributes": _attributes_of(error)}, "exception")
+        fields = {"args": list(error.args), "attributes": _attributes_of(error)}
+        state = encode_value(fields, "exception", keeps_order=True)
     except CoordError as failure:
         return report._replace(message=f"{report.message} (it is declared, but could not be sent: {failure})")
     return report._replace(class_names=names, state=state)

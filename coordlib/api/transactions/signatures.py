@@ -5,7 +5,7 @@ An *operation* is a method that one process, the caller, runs in another, the ho
 and `decode_result` of `Operation`, and the host uses `decode_arguments` and `encode_result`.
 
 Values are sent as *plain values*, such as numbers, strings, lists and dicts, without any class names. This is the form
-in which a map with a `value_type` stores them, and the same `TypedCodec` converts them. Each side uses its own
+in which a map with a `value_type` stores them, with the differences that `encoding.calls` lists. Each side uses its own
 annotations, so the caller may have a different version of a class, or none at all.
 """
 
@@ -14,16 +14,20 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Sequence
 from functools import cached_property, partial
+from hashlib import sha256
 from inspect import Parameter
 from typing import Any, Final, get_type_hints
 
-from coordlib.api.encoding.codec import check_value, decode_value, encode_value
+from coordlib.api.encoding.calls import CallCodec
+from coordlib.api.encoding.codec import decode_value, encode_value
+from coordlib.api.encoding.marks import read_marks
+from coordlib.api.encoding.renames import find_rename
 from coordlib.api.encoding.unfit import Unfit
-from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.api.transactions.service_errors import declared_by
+from coordlib.cbor import Encoded
 from coordlib.errors import RemoteProtocolError, UsageError, ValueUnreadable
 
-__all__ = ["Operation"]
+__all__ = ["Operation", "digest_of"]
 
 Arguments = tuple[list[Any], dict[str, Any]]
 
@@ -65,15 +69,19 @@ class Operation:
         return inspect.signature(self.function)
 
     @cached_property
-    def _argument_codecs(self) -> dict[str, TypedCodec]:
-        return {name: TypedCodec(self._types.get(name, Any), f"argument {name}") for name in self._signature.parameters}
+    def _argument_codecs(self) -> dict[str, CallCodec]:
+        annotated = get_type_hints(self._method, include_extras=True)
+        return {
+            name: CallCodec(self._types.get(name, Any), f"argument {name}", annotated.get(name, Any))
+            for name in self._signature.parameters
+        }
 
     @cached_property
-    def _result_codec(self) -> TypedCodec:
-        return TypedCodec(self._types.get("return", Any), "result")
+    def _result_codec(self) -> CallCodec:
+        return CallCodec(self._types.get("return", Any), "result")
 
     def _convert(
-        self, convert: Callable[[TypedCodec, Any], Any], args: Sequence[Any], kwargs: dict[str, Any]
+        self, convert: Callable[[CallCodec, Any], Any], args: Sequence[Any], kwargs: dict[str, Any]
     ) -> Arguments:
         """Replace each argument with `convert(codec, value)`, keeping its position or keyword."""
         if not self._types:
@@ -103,30 +111,27 @@ class Operation:
 
         Raise `UsageError` if they do not match the parameters or cannot be encoded.
         """
-
-        def to_plain_value(codec: TypedCodec, value: Any) -> Any:
-            # The codec produces bytes. Decoding them without a type gives a value that can go into the list below.
-            return decode_value(codec.encode(value))
-
-        plain_args, plain_kwargs = self._convert(to_plain_value, args, kwargs)
-        return encode_value([plain_args, plain_kwargs], "(args, kwargs)")
+        sent_args, sent_kwargs = self._convert(lambda codec, value: Encoded(codec.encode(value)), args, kwargs)
+        return encode_value([sent_args, sent_kwargs], "(args, kwargs)", keeps_order=True)
 
     def decode_arguments(self, payload: bytes) -> Arguments:
         """Decode the arguments of a call. Raise `UsageError` if they do not match the parameters."""
-
-        def restore(codec: TypedCodec, stored: Any) -> Any:
-            try:
-                check_value(stored)  # a hostile caller could send a NaN, for example
-                return codec.restore(stored)
-            except Unfit as unfit:
-                raise UsageError(
-                    f"{self.name}() was not called: {unfit.place(codec.root)} does not fit its annotation: {unfit.why}"
-                ) from None
-
         decoded = decode_value(payload)
         if type(decoded) is not list or len(decoded) != 2:  # it must be [args, kwargs]
             raise RemoteProtocolError("malformed arguments")
-        return self._convert(restore, *decoded)
+        has_classes = self._types and any(codec.has_classes for codec in self._argument_codecs.values())
+        marks = read_marks(payload, decoded) if has_classes else {}
+
+        def accept(codec: CallCodec, plain: Any) -> Any:
+            try:
+                return codec.accept(plain, marks)
+            except Unfit as unfit:
+                raise UsageError(
+                    f"{self.name}() was not called: {unfit.place(codec.root)} does not fit its annotation: "
+                    f"{unfit.why}{_rename_advice(codec, plain)}"
+                ) from None
+
+        return self._convert(accept, *decoded)
 
     def encode_result(self, result: Any) -> bytes:
         """Encode a result. Raise `UsageError` if it does not match the annotation or cannot be encoded."""
@@ -138,7 +143,25 @@ class Operation:
             return self._result_codec.decode(data)
         except (Unfit, UsageError) as error:
             why = f"{error.place('result')}: {error.why}" if isinstance(error, Unfit) else error
+            why = f"{why}{_rename_advice(self._result_codec, decode_value(data))}"
             raise ValueUnreadable(
                 f"{self.name}() has run, but its result does not fit the caller's annotation: {why}",
                 value=decode_value(data),
             ) from None
+
+
+def _rename_advice(codec: CallCodec, plain: Any) -> str:
+    """Return a further sentence for the error about a value that does not fit, if it seems to have a renamed field."""
+    rename = find_rename(codec.value_type, plain)
+    return "" if rename is None else f". {rename.advice('It')}"
+
+
+def digest_of(payload: bytes) -> bytes:
+    """Return a hash of encoded arguments that does not depend on the order of their keywords or keys."""
+    return sha256(repr(_sorted(decode_value(payload))).encode()).digest()
+
+
+def _sorted(plain: Any) -> Any:
+    if type(plain) is dict:
+        return {key: _sorted(plain[key]) for key in sorted(plain)}
+    return type(plain)(map(_sorted, plain)) if type(plain) in (list, tuple) else plain

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypedDict
 import pytest
 
 import coordlib
-from coordlib.api.encoding.value_types import describe
+from coordlib.api.encoding.descriptions import describe
 from coordlib.errors import UsageError
 from coordlib.patches.patch import _takes_exactly
 

@@ -205,7 +205,7 @@ WRONG_VALUES: list[tuple[Any, Any, str]] = [
     (Doubled, Doubled(1), r"value\.count cannot .* would come back changed, as 4"),
     (list[str], ["a", 1], r"value\[1\] cannot .* must be str, and is int"),
     (Refund | Gift, Gift("ann", []), "another type"),
-    (timedelta, timedelta(1), "no way to store values of type .*timedelta"),
+    (complex, 1j, "no way to store values of type .*complex"),
     (Iterable[int], [1], "no way to store values of type .*Iterable"),
     ([int], [1], "no way to store values of type"),
 ]

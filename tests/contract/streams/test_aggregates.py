@@ -16,7 +16,7 @@ import pytest
 
 import coordlib
 from coordlib import Aggregate
-from coordlib.api.encoding.value_types import describe
+from coordlib.api.encoding.descriptions import describe
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.repositories import CACHE_AFTER_EVENTS
 from coordlib.errors import (

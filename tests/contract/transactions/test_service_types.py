@@ -101,7 +101,7 @@ def test_each_side_converts_by_its_own_annotations(cluster: coordlib.Cluster) ->
 
     cluster.participant("till")(Till())
     cluster.host_services()
-    assert cluster.service("till").double({"sku": "a", "new": 1}) == {"sku": "a", "count": 2}
+    assert cluster.service("till").double({"sku": "a", "new": None}) == {"sku": "a", "count": 2}
     with pytest.raises(ServiceError, match=r"not called: argument line.sku does not fit"):
         cluster.service("till").double({"sku": 1})
     with pytest.raises(ValueUnreadable, match="has run"):

@@ -1,0 +1,205 @@
+"""
+The constraints in `Annotated` types, such as pydantic's `PositiveInt`, which a host checks before it runs a method.
+
+They come from annotated_types, msgspec's `Meta`, or pydantic. This module imports none of these libraries. A constraint
+only accepts or refuses: the method gets the value that was sent, even if a validator would return another.
+
+Maps and events check no constraints, apart from those that a model or struct checks itself, because a stored value has
+to stay readable when a constraint is added.
+"""
+
+from __future__ import annotations
+
+import math
+import operator
+import re
+import sys
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import cache, partial
+from typing import Annotated, Any, Final, Union, get_args, get_origin, is_typeddict
+
+from coordlib.api.encoding.hints import field_names, field_types, resolve, split_annotated
+from coordlib.api.encoding.plain_types import PLAIN_TYPES
+from coordlib.api.encoding.unfit import Unfit, call_or_refuse
+from coordlib.errors import UsageError
+
+__all__ = ["checker_for"]
+
+type Checker = Callable[[Any], object]
+
+
+def _is_multiple(value: Any, factor: Any) -> bool:
+    if isinstance(value, float) or isinstance(factor, float):  # 0.3 % 0.1 is not zero
+        quotient = float(value) / float(factor)
+        return math.isclose(quotient, round(quotient), rel_tol=1e-14, abs_tol=1e-9)
+    return bool(value % factor == 0)
+
+
+# The tests by the attribute that holds their argument, which has the same name in annotated_types and msgspec.
+_TESTS: Final[dict[str, Callable[[Any, Any], object]]] = {
+    "gt": operator.gt,
+    "ge": operator.ge,
+    "lt": operator.lt,
+    "le": operator.le,
+    "multiple_of": _is_multiple,
+    "min_length": lambda value, length: len(value) >= length,
+    "max_length": lambda value, length: len(value) <= length,
+    "pattern": lambda value, pattern: re.search(pattern, value),
+    "tz": lambda value, tz: (value.tzinfo is not None) == bool(tz),
+}
+
+# pydantic's metadata that parses raw input, and so cannot be applied to a value that already has its type.
+_PARSERS: Final = ("BeforeValidator", "PlainValidator", "WrapValidator", "Json", "EncodedStr", "EncodedBytes")
+
+
+def checker_for(kind: Any) -> Checker | None:
+    """Return a function that raises `Unfit` if a value of type `kind` violates a constraint, or None if it has none."""
+    return _checker(kind) if _has_constraints(kind, []) else None
+
+
+def _has_constraints(kind: Any, seen: list[Any]) -> bool:
+    with suppress(UsageError):  # a converter reports a type that is not defined, if a value needs it
+        kind, metadata = split_annotated(kind)
+        if _own_checkers(metadata):
+            return True
+        if kind not in seen:
+            seen.append(kind)
+            parts = _field_hints(kind).values() or get_args(kind)
+            return any(_has_constraints(part, seen) for part in parts)
+    return False
+
+
+def _field_hints(kind: Any) -> dict[str, Any]:
+    """Return the annotations of the fields of `kind`, unless it has none or pydantic has already checked them."""
+    origin = get_origin(kind) or kind
+    if not isinstance(origin, type) or field_names(origin) is None or hasattr(origin, "__pydantic_fields__"):
+        return {}
+    return field_types.__wrapped__(origin, get_args(kind), include_extras=True)  # metadata may be unhashable
+
+
+def _checker(annotation: Any) -> Checker:
+    """Return a checker that inspects the parts of `annotation` on first use, because it may refer to itself."""
+
+    @cache
+    def checkers() -> list[Checker]:
+        if not _has_constraints(annotation, []):
+            return []
+        kind, metadata = split_annotated(annotation)
+        return [*_own_checkers(metadata), _parts_checker(kind)]
+
+    def check(value: Any) -> None:
+        if value is not None:  # `Annotated[int | None, Gt(0)]` allows None
+            for checker in checkers():
+                checker(value)
+
+    return check
+
+
+# --- the parts of a value ---------------------------------------------------------------------------------
+
+
+def _parts_checker(kind: Any) -> Checker:
+    origin = get_origin(kind) or kind
+    arguments = get_args(kind)
+    if origin is Union:
+        return partial(_check_union, [(_class_of(option), _checker(option)) for option in arguments])
+    if hints := _field_hints(kind):
+        return partial(_check_fields, {name: _checker(hint) for name, hint in hints.items()})
+    if not isinstance(origin, type) or not issubclass(origin, Collection) or not arguments:
+        return lambda _: None
+    return partial(_check_items, [_checker(argument) for argument in arguments if argument is not ...])
+
+
+def _class_of(option: Any) -> type:
+    """Return the class of the values that an option of a union restores, or `object` if there is no such class."""
+    kind = resolve(option)
+    origin = get_origin(kind) or kind
+    if is_typeddict(origin):
+        return dict
+    return origin if isinstance(origin, type) and origin not in (Any, Union) else object
+
+
+def _check_union(options: list[tuple[type, Checker]], value: Any) -> None:
+    """Accept a value that satisfies one of the options of its own class."""
+    refusal = None
+    for kind, check in options:
+        if isinstance(value, kind):
+            try:
+                check(value)
+                return
+            except Unfit as unfit:
+                refusal = refusal or unfit
+    if refusal is not None:
+        raise refusal
+
+
+def _check_fields(checkers: dict[str, Checker], value: Any) -> None:
+    for name, check in checkers.items():
+        part = value.get(name) if isinstance(value, dict) else getattr(value, name, None)
+        _check_part(check, part, f".{name}")
+
+
+def _check_items(checkers: list[Checker], value: Any) -> None:
+    """Check a dict's keys and values, or a collection's items, which have either one checker each or one for all."""
+    if isinstance(value, Mapping):
+        for key, item in value.items():
+            _check_part(checkers[0], key, f"[{key!r:.50}]")
+            _check_part(checkers[-1], item, f"[{key!r:.50}]")
+    else:
+        for index, item in enumerate(value):
+            _check_part(checkers[index % len(checkers)], item, f"[{index}]")
+
+
+def _check_part(check: Checker, part: Any, step: str) -> None:
+    try:
+        check(part)
+    except Unfit as unfit:
+        unfit.path.append(step)
+        raise
+
+
+# --- the constraints of one annotation --------------------------------------------------------------------
+
+
+def _library_of(item: object) -> str:
+    return type(item).__module__.partition(".")[0]
+
+
+def _own_checkers(metadata: Iterable[Any]) -> list[Checker]:
+    """Return a checker for each constraint in the metadata of an `Annotated` type."""
+    items = list(_flatten(metadata))
+    if any(_library_of(item) == "pydantic" for item in items):
+        adapter_for: Callable[[Any], Any] = cache(partial(_adapter, items))
+        return [partial(call_or_refuse, "value", lambda value: adapter_for(type(value)).validate_python(value))]
+    return [partial(_check_constraint, item) for item in items]
+
+
+def _flatten(metadata: Iterable[Any]) -> Iterator[Any]:
+    for item in metadata:
+        if getattr(item, "__is_annotated_types_grouped_metadata__", False):  # such as `Interval`
+            yield from _flatten(item)
+        elif _library_of(item) == "pydantic" and type(item).__name__ == "FieldInfo":
+            yield from _flatten(item.metadata)
+        elif _library_of(item) in ("annotated_types", "msgspec", "pydantic") and type(item).__name__ not in _PARSERS:
+            yield item
+
+
+def _adapter(items: list[Any], kind: type) -> Any:
+    """Return pydantic's validator for values of the class `kind`, whose parts it need not check."""
+    base = kind if kind in PLAIN_TYPES or kind in (list, tuple, dict, set, frozenset) else Any
+    return sys.modules["pydantic"].TypeAdapter(Annotated[base, *items])
+
+
+def _check_constraint(constraint: Any, value: Any) -> None:
+    if not call_or_refuse("value", partial(_satisfies, constraint), value):
+        raise Unfit(f"it must satisfy {constraint!r}, and is {value!r:.50}")
+
+
+def _satisfies(constraint: Any, value: Any) -> bool:
+    if type(constraint).__name__ == "Predicate":
+        return bool(constraint.func(value))
+    if type(constraint).__name__ == "Timezone" and constraint.tz is None:
+        return value.tzinfo is None
+    arguments = {name: getattr(constraint, name, None) for name in _TESTS}
+    return all(_TESTS[name](value, argument) for name, argument in arguments.items() if argument is not None)
