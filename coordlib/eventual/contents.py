@@ -18,6 +18,7 @@ class Contents:
         "deleted_bytes",
         "entries",
         "id",
+        "is_loaded",
         "listed_keys",
         "live_bytes",
         "strategy",
@@ -41,6 +42,7 @@ class Contents:
         # For each key that has a timer in `Replica._timers`, the time of the valid one. Its other timers are ignored.
         self.timer_times_ms: dict[bytes, int] = {}
         self.watchers: tuple[Watcher, ...] = ()
+        self.is_loaded = False  # whether a client has downloaded all of the map's keys at least once
         self.was_awaited = False  # whether this process has already waited for the map's keys to be downloaded
 
     def live(self, key: bytes) -> bytes | None:

@@ -17,7 +17,6 @@ import heapq
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager, suppress
-from itertools import takewhile
 from types import MappingProxyType
 from typing import Final, NamedTuple, TypeAlias
 
@@ -27,10 +26,11 @@ from coordlib.eventual.contents import Contents
 from coordlib.eventual.log import ChangeLog, KeyChange, Place, Row, name_of
 from coordlib.eventual.strategies import STRATEGIES, strategy_number
 from coordlib.eventual.strategies.base import FOREVER_MS, Stamp, Strategy
+from coordlib.eventual.strategies.counter import CounterStrategy
 from coordlib.eventual.watcher import Watcher
 from coordlib.quotas import Quotas, exceeded
 
-__all__ = ["OPEN_MAPS_MAX", "Changes", "KeyChange", "NumberedState", "Replica", "Usage"]
+__all__ = ["OPEN_MAPS_MAX", "Changes", "KeyChange", "NumberedState", "PeerStates", "Replica", "Usage"]
 
 OPEN_MAPS_MAX: Final = 4096  # per process, because a client lists all its maps in each request for changes
 ENTRY_OVERHEAD_BYTES: Final = 300  # the measured memory overhead of a key
@@ -40,12 +40,16 @@ TIME_MAX: Final = 1 << 62  # for a received stamp, so that later stamps for its 
 ROWS_MAX: Final = 500  # rows examined per call, so that neither writers nor the receiver are blocked for long
 SKIPPED_ROWS_MAX: Final = 65_536  # rows of other maps skipped per call, which takes a few milliseconds
 TOMBSTONE_SHARE_DIVISOR: Final = 16  # `forget_expired` acts once tombstones use over 1/16 of the memory limit
+UNSEEN_WRITES_MS: Final = 3_600_000  # see `Replica.unseen_writes_ms`
 
 
 _ABSENT: Final = (b"", 0)  # the state and change number of a key that has no entry
 
 NumberedState: TypeAlias = tuple[bytes, bytes, int, bytes]
 """A key as it is saved: (map id, key, change number, state). It is a plain tuple, because there may be millions."""
+
+PeerStates: TypeAlias = dict[bytes, dict[bytes, bytes]]
+"""The states that a peer has sent during a resync, by map id and key. See `Replica.sweep`."""
 
 
 class Usage(NamedTuple):
@@ -76,7 +80,8 @@ class Replica:
 
     Attributes:
         elsewhere: On a client, the memory that its member uses for other maps, which also counts towards the limits.
-        download_replies: On a client, the number of replies that it has received while loading newly opened maps.
+        download_replies: On a client, the number of replies that have advanced the loading of newly opened maps.
+        absent_from_ms: The time from which this replica counts as cut off, unless it is in sync again before then.
         has_news: Set by each write and each new map. Cleared just before the changes are collected for sending.
         wake: Called when `has_news` becomes true.
         horizon_ms: The time before which tombstones may have been forgotten (see `forget`). New keys get timestamps
@@ -105,6 +110,8 @@ class Replica:
         self.elsewhere = Usage()
 
         self.download_replies = 0
+        self._download_idle_since_ms: int | None = None  # see `download_idle_since_ms`
+        self.absent_from_ms = 0
         self.has_news = False
         self.wake: Callable[[], None] = lambda: None
         self.lock = lock
@@ -183,6 +190,29 @@ class Replica:
         self._announce_news()
         return old
 
+    # -- a client's download of the maps that it opens -------------------------------------------------------
+
+    def note_download(self, loaded: Iterable[bytes] = ()) -> None:
+        """Record that a reply has advanced the download, and has completed the maps whose ids are in `loaded`."""
+        with self.lock:
+            self.download_replies += 1
+            self._download_idle_since_ms = None
+            for id in loaded:
+                self.maps[id].is_loaded = True
+
+    def download_idle_since_ms(self, contents: Contents, now_ms: int) -> int | None:
+        """
+        Return the time since which the application has been waiting for any map without a reply.
+
+        Return None if `contents` is loaded. Otherwise the wait begins at `now_ms`, unless it has begun already.
+        """
+        with self.lock:
+            if contents.is_loaded:
+                return None
+            if self._download_idle_since_ms is None:
+                self._download_idle_since_ms = now_ms
+            return self._download_idle_since_ms
+
     # -- memory limits ---------------------------------------------------------------------------------------
 
     def _check_room(self, contents: Contents, key: bytes, old: bytes, new: bytes) -> None:
@@ -210,6 +240,16 @@ class Replica:
             "eventual_size_bytes_max": (live_bytes, self._size_bytes_max),
             "eventual_total_bytes_max": (total_bytes, 2 * self._size_bytes_max),
         }
+
+    @property
+    def unseen_writes_ms(self) -> int:
+        """
+        How long `forget_expired` must spare a new deletion of a missing key, in case an earlier write is on its way.
+
+        It is 0 once deletions take half of the memory limit, so that deleting missing keys leaves room for writes.
+        """
+        deleted_bytes = self.deleted_bytes + self.elsewhere.deleted_bytes
+        return UNSEEN_WRITES_MS if deleted_bytes < self._size_bytes_max // 2 else 0
 
     def usage_without(self, maps: Iterable[bytes]) -> Usage:
         """Return the memory used by all maps except those whose ids are in `maps`."""
@@ -288,14 +328,13 @@ class Replica:
             maps += [self.maps[id] for id in _map_ids_for(name) if id in self.maps]
         return maps
 
-    def merge(self, rows: Iterable[KeyChange], source: Place, *, is_resync: bool = False) -> int:
+    def merge(self, rows: Iterable[KeyChange], source: Place, *, peer_states: PeerStates | None = None) -> int:
         """
         Merge changes from another replica, skipping malformed rows, and return the number of rows that were accepted.
 
         Args:
             source: The sender's run and change number, which are recorded so that the changes are not sent back.
-            is_resync: True during a resync (see `sweep`). Each received key then gets a new change number even if its
-                state does not change, so that `sweep` can tell it from the keys that the sender does not have.
+            peer_states: During a resync, the received states are added to this for `sweep`.
         """
         accepted = 0
         for id, key, state in rows:
@@ -303,7 +342,9 @@ class Replica:
                 contents = self._get_or_create_map(id)
                 old, _ = contents.entries.get(key, _ABSENT)
                 new = contents.strategy.merge(old, state)
-                if new != old or is_resync:
+                if peer_states is not None:
+                    peer_states.setdefault(id, {})[key] = old if old == state else state  # `old` costs no memory
+                if new != old:
                     if contents.strategy.time(new) > TIME_MAX or len(new) > MERGED_SIZE_BYTES_MAX:
                         continue  # the row is not accepted, and the key keeps its old state
                     # If merging has produced a state that the sender does not have, it must be sent back too.
@@ -323,26 +364,30 @@ class Replica:
             return min(place.number, self.log.last)
         return min(place.number, self._past_runs.get(place.run, 0))
 
-    def sweep(self, up_to: int, before_ms: int) -> None:
+    def sweep(self, peer_states: PeerStates, before_ms: int, absence_ms: int) -> None:
         """
-        Finish a resync by deleting the live keys that the peer did not send and that were written before `before_ms`.
+        Finish a resync by deleting whatever was written before `before_ms` and is missing from `peer_states`.
 
         A replica resyncs if it was out of touch for so long that it may have missed a deletion whose tombstone has
-        since been forgotten. It merges everything that a peer has, and then calls this method. A key that was written
-        again after its deletion is merged like any other, so its old contents can come back.
+        since been forgotten. It merges everything that a peer has, and then calls this method. A deleted key may have
+        been written again, so each element of a set and each tally of a counter is judged separately. So is anything
+        that another replica has sent during the resync, because that one may be just as stale.
 
         Args:
-            up_to: The last change number before the resync. Every key that the peer sent has a higher number by now.
-            before_ms: The peer's horizon. If the peer lacks an older key, it is taken to have forgotten its deletion.
+            before_ms: The time before which the peer may have forgotten a write together with its deletion.
+            absence_ms: How long a replica is out of sync before it counts as cut off. It continues its tally of a
+                counter until then, so a tally can be that much younger than a deletion that its writer has missed.
         """
         with self.lock:
-            not_sent = list(takewhile(lambda row: row.number <= up_to, self.log.after(0)))
-            for row in not_sent:
-                contents = self.maps[row.map]
-                state, _ = contents.entries[row.key]
+            for id, contents in self.maps.items():
                 strategy = contents.strategy
-                if strategy.is_live(state) and milliseconds_of(strategy.time(state)) < before_ms:
-                    self._log_and_store(contents, row.key, strategy.tombstone_of(state), source=None)
+                before = time_of(before_ms + absence_ms if isinstance(strategy, CounterStrategy) else before_ms)
+                sent = peer_states.get(id, {})
+                different = [(key, state) for key, (state, _) in contents.entries.items() if state != sent.get(key)]
+                for key, state in different:
+                    kept = strategy.sweep(state, sent.get(key, b""), before)
+                    if kept != state:
+                        self._log_and_store(contents, key, kept, source=None)
 
     # -- saving to disk --------------------------------------------------------------------------------------
 
@@ -515,7 +560,8 @@ class Replica:
     def _store(self, contents: Contents, key: bytes, new: bytes, number: int) -> None:
         """Store a new state for `key` without logging it, notify the watchers, and update the totals."""
         old, _ = contents.entries.get(key, _ABSENT)
-        if new != old:
+        # A deletion of a missing key changes nothing that a watch could report.
+        if contents.watchers and new != old and (contents.live(key) or contents.strategy.is_live(new)):
             for watcher in contents.watchers:
                 watcher.changed(key, old)
         contents.listed_keys.add(key)

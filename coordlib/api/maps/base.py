@@ -88,6 +88,7 @@ class _MapBase(HasValues[K, V]):
         super().__init__(name, codec, value_type)
         self._node = shard_for(node, name)
         self._replicated = ReplicatedMap(self._node, encode_name(name, "map"))
+        node.map_levels.add(self.name, is_eventual=False)
         self._within = within  # the buffer of the transaction whose `map` method created this object, if any
         if within is not None:
             within.bind_to_shard(self._node)  # raises if the transaction already uses another shard

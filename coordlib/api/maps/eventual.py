@@ -12,7 +12,7 @@ or `Causal`, which implements "keep-all", "set", "max" and "min". See also docs/
 from __future__ import annotations
 
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, MutableMapping, ValuesView
-from functools import reduce
+from functools import partial, reduce
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Literal, cast, overload
 
@@ -21,19 +21,23 @@ from coordlib.api.context.lookup import check_for_escape
 from coordlib.api.encoding.codec import Codec, decode_key, encode_key
 from coordlib.api.encoding.values import HasValues
 from coordlib.api.maps.arguments import TYPED_NONE, updated_items
-from coordlib.api.maps.eventual_contents import ContentsLoader, wait_until_synced_gen
+from coordlib.api.maps.eventual_contents import ContentsLoader
 from coordlib.api.maps.eventual_watches import AsyncEventualWatch, EventualWatch
 from coordlib.api.maps.ranges import KeyRange, encode_keys, encode_range
 from coordlib.api.maps.watches import AsyncWatch, Change, Watch
 from coordlib.config.model import milliseconds
-from coordlib.errors import UsageError
+from coordlib.errors import KeyMissing, UsageError
+from coordlib.eventual.clock import time_of
+from coordlib.eventual.contents import Contents
+from coordlib.eventual.replica import Replica
 from coordlib.eventual.strategies import STRATEGIES, strategy_number
 from coordlib.eventual.strategies.base import Stamp
 from coordlib.eventual.strategies.causal import Causal
 from coordlib.eventual.strategies.counter import CounterStrategy
 from coordlib.eventual.strategies.last_writer_wins import LastWriterWins
-from coordlib.operations.request import OpGen
+from coordlib.operations.request import OpGen, Request
 from coordlib.system.threads import check_may_wait
+from coordlib.wire.messages import RequestKind
 
 __all__ = ["AsyncEventualMap", "EventualMap", "ResolveStrategy"]
 
@@ -52,7 +56,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
     """
     The base class of `EventualMap` and `AsyncEventualMap`.
 
-    Only the first use of a map waits for another node, so threads and tasks use the same methods to read and write.
+    Nothing waits for another node once the map is loaded, so threads and tasks use the same methods to read and write.
     """
 
     def __init__(
@@ -64,6 +68,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         self._resolve = resolve or LastWriterWins.name
         self._strategy = STRATEGIES[strategy_number(self._resolve)]
         self._loader = ContentsLoader(node, self.name, self._resolve)
+        node.map_levels.add(self.name, is_eventual=True)
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}, {self._resolve}>"
@@ -170,16 +175,20 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
         The stamp identifies this write by its time and its process. A key that was never written has the state b"".
         """
+        replica, contents = self._open_for_write()
+        return replica.write(contents, encode_key(key), change)
+
+    def _open_for_write(self) -> tuple[Replica, Contents]:
         check_for_escape(self._node)
         # Refuse a write from a finalizer that the garbage collector runs on coordlib's own thread, because that thread
         # may be in the middle of changing the replica.
         check_may_wait()
-        replica, contents = self._loader.open()
+        opened = self._loader.open_for_write()
         # The members refuse writes from a process with a read-only key. The caller does not wait for their answer and
         # would never find out, so refuse the write here too.
         if (claims := self._node.driver.read_only_claims) is not None:
             raise claims.denial("writing to an eventual map")
-        return replica.write(contents, encode_key(key), change)
+        return opened
 
     def __setitem__(self, key: K, value: V) -> None:
         self.put(key, value)
@@ -193,6 +202,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
                 maximum is one day, and only last-writer-wins maps support it.
 
         Raises:
+            NoQuorum: The map has never been loaded, and its `value_type` has a class, whose unknown fields are kept.
             QuotaExceeded: The eventual maps have reached their memory limit. Keys can still be deleted.
             UsageError: The value cannot be stored, or the map holds counters.
         """
@@ -262,15 +272,21 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         if isinstance(strategy, CounterStrategy):
             if type(value) is not int:
                 raise UsageError(f"a counter only accepts integers; got {value!r:.50}")
-            self._change_state(key, lambda state, stamp: strategy.add(state, value, stamp))
+            replica, contents = self._open_for_write()
+
+            def add(state: bytes, stamp: Stamp) -> bytes:
+                return strategy.add(state, value, stamp, time_of(replica.absent_from_ms))
+
+            replica.write(contents, encode_key(key), add)
         else:
             set_strategy = self._require_set_strategy("add")
             data = self._encodings_of(key, value, set_strategy)[0]  # an equal element keeps its stored encoding
             self._change_state(key, lambda state, stamp: set_strategy.add(state, data, stamp))
 
     def discard(self, key: K, value: Any) -> None:
-        """Remove `value` from the set stored at `key`, if it is present."""
+        """Remove `value` from the set stored at `key`, if it is present in this process's copy."""
         strategy = self._require_set_strategy("discard")
+        self._loader.open()  # only an element that has arrived can be removed
         encodings = self._encodings_of(key, value, strategy)
         self._change_state(key, lambda state, _: reduce(strategy.discard, encodings, state))
 
@@ -298,34 +314,74 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         return strategy
 
     def delete(self, key: K) -> bool:
-        """Remove `key` and return True if it existed. If it has not reached this process yet, nothing is removed."""
-        return self._pop_state(key) is not None
+        """
+        Remove `key`, and return True if it was in this process's copy.
 
-    def _pop_state(self, key: K) -> bytes | None:
-        """Remove `key` and return its previous encoded state, or None if it did not exist."""
+        With last-writer-wins, this also removes any earlier write that has not arrived yet, even if it returns False.
+        So do `del` and `pop` with a default. The other strategies remove only what this process has seen.
+
+        Raises:
+            NoQuorum: The map has never been loaded, and its strategy is not last-writer-wins.
+        """
+        if not isinstance(self._strategy, LastWriterWins):
+            self._loader.open()
+        replica, contents = self._open_for_write()
+        state = replica.write(contents, encode_key(key), partial(self._removed, replica))
+        return self._strategy.is_live(state)
+
+    def _removed(self, replica: Replica, state: bytes, stamp: Stamp) -> bytes:
+        """Return the state of a key after its deletion."""
         strategy = self._strategy
-
-        def remove(state: bytes, stamp: Stamp) -> bytes:
-            return strategy.remove(state, stamp) if state and strategy.is_live(state) else state
-
-        state = self._change_state(key, remove)
-        return state if state and strategy.is_live(state) else None
+        if isinstance(strategy, LastWriterWins) and not strategy.is_live(state):
+            return strategy.remove(state, stamp, replica.unseen_writes_ms)
+        return strategy.remove(state, stamp)
 
     def __delitem__(self, key: K) -> None:
-        if not self.delete(key):
+        _, contents = self._open_for_write()
+        was_loaded = contents.is_loaded  # otherwise, this process cannot tell that the key is missing
+        if not self.delete(key) and (was_loaded or not isinstance(self._strategy, LastWriterWins)):
             raise self._missing(key)
 
     def pop(self, key: K, default: DefaultOrNothing = NOT_GIVEN) -> V | DefaultOrNothing:
-        """Remove `key` and return its value. If the key is missing, return `default` or raise KeyMissing."""
-        state = self._pop_state(key)
-        if state is not None:
-            return self._decode_state(key, state)
-        if default is NOT_GIVEN:
-            raise self._missing(key)
-        return default
+        """
+        Remove `key` and return its value. If the key is missing, return `default` or raise KeyMissing.
+
+        Raises:
+            ValueUnreadable: The value cannot be decoded. It stays in the map.
+        """
+        while True:
+            _, contents = self._loader.open()
+            state = contents.live(encode_key(key))
+            if state is None and default is NOT_GIVEN:
+                raise self._missing(key)
+            # Decoding runs the application's code, so it must not happen under the replica's lock.
+            value = default if state is None else self._decode_state(key, state)
+            if self._delete_if_unchanged(key, state):
+                return value
+
+    def popitem(self) -> tuple[K, V]:
+        """Remove the first key, and return it with its value. Raise KeyMissing if the map is empty. See `pop`."""
+        while first := next(self._live_states(limit=1), None):
+            key, state = first
+            value = self._decode_state(key, state)
+            if self._delete_if_unchanged(key, state):
+                return key, value
+        raise KeyMissing(f"map {self.name!r} is empty")
+
+    def _delete_if_unchanged(self, key: K, expected: bytes | None) -> bool:
+        """Delete `key` and return True if its live state is `expected`, or if it is missing and that is None."""
+        replica, contents = self._open_for_write()
+
+        def is_expected(state: bytes) -> bool:
+            return (state if self._strategy.is_live(state) else None) == expected
+
+        def remove(state: bytes, stamp: Stamp) -> bytes:
+            return self._removed(replica, state, stamp) if is_expected(state) else state
+
+        return is_expected(replica.write(contents, encode_key(key), remove))
 
     def clear(self) -> None:
-        """Remove all the keys that are currently in this process's copy of the map."""
+        """Remove all the keys that are currently in this process's copy. A key that arrives later stays."""
         for key in self:
             self.delete(key)
 
@@ -336,8 +392,10 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         if timeout == -1:  # the default of `flush`
             timeout = node.request_timeout_ms / 1000
         deadline_ms = deadline_of(node, timeout)
-        replica, contents = self._loader.open()
-        return wait_until_synced_gen(contents, replica.written, deadline_ms)
+        replica, contents = self._loader.open(wait=False)
+        yield from self._loader.first_use_gen(contents)
+        replica.check_strategy(contents)
+        yield Request(RequestKind.FLUSH, b"", deadline_ms, sequence=replica.written)
 
 
 class EventualMap(_EventualMapBase[K, V]):
@@ -358,9 +416,11 @@ class EventualMap(_EventualMapBase[K, V]):
     there). Call `flush` to wait for that. `close()` waits until one member has the write, but for at most a second if
     no member is reachable.
 
-    The first use of a map fetches the current contents from a member. If no member replies for a second, or
-    `request_timeout` expires, the map logs a warning and continues with the keys that it has. The remaining keys arrive
-    later.
+    The first use of a map loads its keys from a member, and so does the first use after a fork or a restart. Until they
+    have arrived, a read waits, and raises `NoQuorum` if no member has sent any for `request_timeout`. The first write
+    waits too, but continues after a second of silence. Writes that depend on the stored value count as reads:
+    `setdefault`, `pop`, `popitem`, `clear`, `discard`, a write of a class with `value_type`, and a deletion unless the
+    strategy is last-writer-wins.
     """
 
     def flush(self, *, timeout: float | None = -1) -> None:
@@ -407,7 +467,8 @@ class AsyncEventualMap(_EventualMapBase[K, V]):
     The asyncio version of `EventualMap`.
 
     Only `flush` and watches are awaited. Reads and writes are ordinary calls, such as `online["ada"] = 1`. As a result,
-    the first use of a map blocks the event loop while its contents arrive, so access a large map once during start-up.
+    the first use of a map blocks the event loop while its keys arrive. To avoid that, await `flush()` during start-up.
+    Once a read has waited for `request_timeout` in vain, further reads in the loop raise `NoQuorum` without waiting.
     """
 
     async def flush(self, *, timeout: float | None = -1) -> None:

@@ -76,4 +76,12 @@ class Strategy:
 
     def remove(self, state: bytes, stamp: Stamp) -> bytes:
         """Return the state that results from deleting the key at `stamp`."""
-        return self.tombstone_of(state)
+        return self.tombstone_of(state) if state else state
+
+    def sweep(self, local: bytes, peers: bytes, before: int) -> bytes:
+        """
+        Return `local` without the writes that are older than the time `before`, and of which the peer has no record.
+
+        `peers` is the peer's state of the key, which has been merged into `local`, or b"". See `Replica.sweep`.
+        """
+        raise NotImplementedError

@@ -68,6 +68,14 @@ class Causal(Strategy):
         seen, _ = _decode(state)
         return _encode(seen, {})
 
+    def sweep(self, local: bytes, peers: bytes, before: int) -> bytes:
+        seen, values = _decode(local)
+        _, peers_values = _decode(peers)
+        kept = {
+            (run, time): value for (run, time), value in values.items() if time >= before or (run, time) in peers_values
+        }
+        return _encode(seen, kept)
+
     def put(self, state: bytes, new: Sequence[bytes], stamp: Stamp) -> bytes:
         """
         Return `state` with its values replaced by `new`.

@@ -27,6 +27,10 @@ class _Tally:
     removed_time: int = 0
     removed_total: int = 0
 
+    def remove(self) -> None:
+        self.removed_time = self.time
+        self.removed_total = self.total
+
 
 _Counts: TypeAlias = dict[tuple[int, int], _Tally]
 """A counter's state. Each writer is identified by its run and the time of its first increment."""
@@ -70,13 +74,24 @@ class CounterStrategy(Strategy):
     def tombstone_of(self, state: bytes) -> bytes:
         counts = _decode_counts(state)
         for tally in counts.values():
-            tally.removed_time = tally.time
-            tally.removed_total = tally.total
+            tally.remove()
         return _encode_counts(counts)
 
-    def add(self, state: bytes, amount: int, stamp: Stamp) -> bytes:
+    def sweep(self, local: bytes, peers: bytes, before: int) -> bytes:
+        counts = _decode_counts(local)
+        peers_counts = _decode_counts(peers)
+        for writer, tally in counts.items():
+            if tally.time < before and writer not in peers_counts:
+                tally.remove()
+        return _encode_counts(counts)
+
+    def add(self, state: bytes, amount: int, stamp: Stamp, absent_from: int = 0) -> bytes:
         """
         Return `state` with `amount` added to this writer's total.
+
+        Args:
+            absent_from: The time from which the writer counts as cut off. A tally from before that time is not
+                continued after it, so that `sweep` can remove the old additions and keep the new ones.
 
         Raises:
             QuotaExceeded: The writer's total would not fit into 64 bits.
@@ -86,6 +101,8 @@ class CounterStrategy(Strategy):
         # tombstone, it counts from zero again, while other replicas may still have its old tally. If both tallies had
         # the same key, a merge would subtract the old `removed_total` from the new total. So the key has `first_time`.
         first_time = max((first for run, first in counts if run == stamp.run), default=stamp.time)
+        if first_time < absent_from <= stamp.time:
+            first_time = stamp.time
         tally = counts.setdefault((stamp.run, first_time), _Tally())
         tally.time = stamp.time
         tally.total += amount

@@ -79,10 +79,21 @@ class LastWriterWins(Strategy):
         time, run, *_ = _HEADER.unpack_from(state)
         return _HEADER.pack(time, run, _REMOVED, 0, self.live_until_ms(state))
 
-    def remove(self, state: bytes, stamp: Stamp) -> bytes:
-        """Return the tombstone for a deletion by the application, which is a new write with its own stamp."""
-        live_until_ms = max(self.live_until_ms(state), milliseconds_of(stamp.time))
+    def remove(self, state: bytes, stamp: Stamp, needed_ms: int = 0) -> bytes:
+        """
+        Return the tombstone for a deletion by the application, which is a new write with its own stamp.
+
+        It also wins over the earlier writes that have not arrived yet, so it is written even if `state` has no value.
+
+        Args:
+            needed_ms: How long the tombstone is kept for such writes, even by a replica that is short of memory.
+        """
+        live_until_ms = max(self.live_until_ms(state), milliseconds_of(stamp.time) + needed_ms)
         return _HEADER.pack(*stamp, _REMOVED, 0, live_until_ms)
+
+    def sweep(self, local: bytes, peers: bytes, before: int) -> bytes:
+        # Any state that the peer has was written after the deletions that it has forgotten, so the merge has decided.
+        return local if peers or self.time(local) >= before else self.tombstone_of(local)
 
     def put(self, value: bytes, stamp: Stamp, ttl_ms: int = 0) -> bytes:
         """Return the state for a newly written value. The caller must merge it with the state that it replaces."""

@@ -24,6 +24,7 @@ from typing import Final, NamedTuple
 
 from coordlib import cbor
 from coordlib.eventual.log import Place
+from coordlib.eventual.replica import PeerStates
 from coordlib.node.etcd_log.layout import Archive, EtcdGen
 from coordlib.node.etcd_log.requests import Compare
 from coordlib.node.gossip.exchange import REPLY_SIZE_BYTES
@@ -72,7 +73,7 @@ class StoredMaps:
         self._merged_label = b""  # the archive's label when the replica last contained all of it
         self._last_write: _Write | None = None
         self._pieces_max = 0  # the number of pieces at which the archive is rewritten
-        gossip.saved_in_etcd(0)  # nothing is saved yet, but this tells `gossip` that the maps are kept in etcd
+        gossip.expect_maps_from_etcd()
 
     @property
     def is_current(self) -> bool:
@@ -92,39 +93,36 @@ class StoredMaps:
         """Merge the archive into the replica. Return False if the archive was replaced while it was being read."""
         label = self.archive.label
         replica = self.replica
-        last_change_before_load = replica.log.last
         # `save_gen` stores the archive's horizon in the label's `notes`, which are empty if there is no archive yet.
         (horizon_ms,) = self.archive.notes or [0]
-        if last_change_before_load == 0:  # an empty replica has missed no deletions
-            replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
 
-        # A replica that is behind the archive's horizon may have keys whose deletion the archive has forgotten. It
-        # needs a resync, which gives every key in the archive a new change number, and so reveals the other keys.
+        # A replica that is behind the archive's horizon may have writes whose deletion the archive has forgotten.
         is_resync = horizon_ms > replica.horizon_ms
         if label != self._merged_label or is_resync:
             checkpoints: list[tuple[int, int]] = []
-            merge_block = partial(self._merge_block, checkpoints=checkpoints, is_resync=is_resync)
+            states: PeerStates = {}
+            merge_block = partial(self._merge_block, checkpoints=checkpoints, states=states if is_resync else None)
             is_complete = yield from self.archive.read_gen(merge_block)
             if not is_complete:
                 return False
             if is_resync:
-                # Delete the keys that the archive did not contain and that were written before its horizon.
-                replica.sweep(last_change_before_load, horizon_ms)
-                replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
+                self._gossip.horizon.finish_resync(states, horizon_ms)
             if not self.is_loaded:
                 self._gossip.horizon.inherit(checkpoints)
             self._gossip.reschedule()  # makes gossip recompute when its next work is due
         self._merged_label = label
-        self.is_loaded = True
+        if not self.is_loaded:
+            self.is_loaded = True
+            self._gossip.loaded_from_etcd()
         return True
 
-    def _merge_block(self, block: bytes, *, checkpoints: list[tuple[int, int]], is_resync: bool) -> None:
+    def _merge_block(self, block: bytes, *, checkpoints: list[tuple[int, int]], states: PeerStates | None) -> None:
         """Merge a block of rows into the replica or, if the block is a checkpoint, append it to `checkpoints`."""
         content = cbor.decode(block)
         if isinstance(content, int):  # the time of a checkpoint, which covers everything merged so far
             checkpoints.append((content, self.replica.log.last))
         else:
-            self.replica.merge(content, _ETCD, is_resync=is_resync)
+            self.replica.merge(content, _ETCD, peer_states=states)
             # Make gossip pass the merged changes on to the peers.
             self.replica.has_news = True
             self._gossip.reschedule()

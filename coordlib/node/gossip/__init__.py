@@ -32,5 +32,5 @@ They use these terms:
 * A replica remembers a deletion for a few days, so that a stale copy of the key cannot bring the key back. Its
   *horizon* is a time before which deletions may have been forgotten, by that replica or by another one.
 * A replica *resyncs* if it was out of sync for so long that it may have missed such a deletion. It then reads
-  everything that a member has, and deletes the old keys that the member does not have.
+  everything that a member has, and deletes the old writes that the member does not have.
 """

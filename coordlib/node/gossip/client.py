@@ -201,6 +201,10 @@ class ClientGossip(Gossip):
         """Shift this replica's clock by `error_ms`, so that it follows the member's clock."""
         self.horizon.shift_clock(error_ms)
 
+    def _may_have_missed_deletions(self, reply: GossipReply) -> bool:
+        # An empty client needs no resync. An empty member does, because others resync from whichever has the horizon.
+        return self.replica.log.last > 0 and super()._may_have_missed_deletions(reply)
+
     def _may_revive_deleted_keys(self, reply: GossipReply) -> bool:
         """
         Return True if `reply` may contain a key whose deletion this client has already forgotten.
@@ -289,12 +293,17 @@ class ClientGossip(Gossip):
 
     def _advance_download(self, peer: GossipPeer, reply: GossipReply, now: int) -> None:
         """Handle a reply that is part of the initial download of newly opened maps."""
-        self.replica.download_replies += 1
+        if reply.changes or not reply.is_complete:
+            self.replica.note_download()
         self._note_unopened_usage(reply)
         peer.downloads.update(dict.fromkeys(self._downloading_maps, reply.since))
         if not reply.is_complete:
             return
         # The member has sent all that it has, but it may not have the whole of the maps yet. Prefer another member.
+        if reply.synced_ms == 0:  # it is new or has a new disk, so it cannot know that a map is empty
+            if now >= self._chosen_ms + SILENT_MS and self._has_alternative(now):
+                self._avoid_current_member(now)
+            return
         if self._may_be_catching_up(reply):
             if self._has_alternative(now):
                 self._avoid_current_member(now)
@@ -330,6 +339,7 @@ class ClientGossip(Gossip):
         if not self._loaded_maps:
             peer.cursor = reply.since  # no older map needs the changes before the end of the download
         self._loaded_maps.update(self._downloading_maps)
+        self.replica.note_download(loaded=self._downloading_maps)
         if self._downloading_maps == self._queried_maps:  # the download covered every open map, as a poll does
             self._record_progress(self._member, reply)
 
@@ -342,12 +352,6 @@ class ClientGossip(Gossip):
         `request.sequence` is the number of the last write to wait for, and `request.body` is the id of the map, if any.
         The first use of a map waits only for the map, and so has a `sequence` of 0.
         """
-        is_for_a_read = request.sequence == 0
-        if is_for_a_read and self._flushes.has_any_timed_out and not any(self._node.reachable_members()):
-            # No member is reachable, and an earlier caller has already waited in vain. Let this one use the local copy.
-            request.reply = b""
-            self._out.completed.append(request)
-            return
         self.reschedule()
         self._flushes.add(request)
         self._flush_target = max(self._flush_target, request.sequence)

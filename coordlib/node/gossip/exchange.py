@@ -21,7 +21,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from coordlib.eventual.log import Place
-from coordlib.eventual.replica import Replica, Usage
+from coordlib.eventual.replica import PeerStates, Replica, Usage
 from coordlib.node.actions import Actions, Source
 from coordlib.node.gossip.horizon import Horizon
 from coordlib.node.network.calls import CallNode
@@ -98,12 +98,11 @@ class _Resync(NamedTuple):
     """
     The repair of a replica that was away for so long that it may have missed a deletion that is now forgotten.
 
-    In a resync, the replica reads all keys of one member, and then deletes its own old keys that were not among them.
+    In a resync, the replica reads all keys of one member, and then deletes its old writes that were not among them.
     """
 
     member: str
-    last_change_before: int  # the number of our last change before the resync began
-    horizon_ms: int  # the horizon to adopt afterwards
+    states: PeerStates  # what the member has sent so far
 
 
 class Gossip(ABC):
@@ -274,7 +273,7 @@ class Gossip(ABC):
             self._correct_clock(source, self._clock_error_ms(peer, reply, now))
             if reply.horizon_ms > self.replica.horizon_ms and self._resync is None:
                 if self._may_have_missed_deletions(reply):
-                    self._begin_resync(source, reply.horizon_ms, now)
+                    self._begin_resync(source, now)
                     return
                 self.replica.horizon_ms = reply.horizon_ms
         if self._may_revive_deleted_keys(reply):
@@ -284,8 +283,6 @@ class Gossip(ABC):
 
     def _may_have_missed_deletions(self, reply: GossipReply) -> bool:
         """Return True if this replica may still have a key whose deletion the sender of `reply` has forgotten."""
-        if self.replica.log.last == 0:
-            return False  # it has never had a key
         has_received_deletions = self.horizon.has_deletions_before(reply.horizon_ms, reply.time_ms)
         return not has_received_deletions
 
@@ -317,10 +314,10 @@ class Gossip(ABC):
         """
         return reply.horizon_ms < self.replica.horizon_ms
 
-    def _begin_resync(self, member: str, horizon_ms: int, now: int) -> None:
-        """Start reading all keys of `member` from the beginning, in order to adopt its horizon `horizon_ms`."""
+    def _begin_resync(self, member: str, now: int) -> None:
+        """Start reading all keys of `member` from the beginning, in order to adopt its horizon."""
         self.counters["new_starts"] += 1
-        self._resync = _Resync(member, self.replica.log.last, horizon_ms)
+        self._resync = _Resync(member, {})
         peer = self._peers[member]
         peer.cursor = BEGINNING
         peer.downloads.clear()
@@ -330,9 +327,9 @@ class Gossip(ABC):
         return self._resync is not None and self._resync.member == source
 
     def _merge(self, source: Source, reply: GossipReply) -> None:
-        # In a resync, every key that the member sends gets a new change number, even if it is unchanged. The keys that
-        # still have an old number at the end are therefore those that the member does not have.
-        merged = self.replica.merge(reply.changes, reply.since, is_resync=self._is_resyncing_from(source))
+        resync = self._resync
+        states = resync.states if resync is not None and resync.member == source else None
+        merged = self.replica.merge(reply.changes, reply.since, peer_states=states)
         self.counters["changes_received"] += merged
         self.counters["changes_malformed"] += len(reply.changes) - merged
 
@@ -340,19 +337,21 @@ class Gossip(ABC):
         """
         Record how far this replica has read the changes of `member`.
 
-        If `reply` is the last reply of a full resync, also delete the old keys that the member no longer has.
+        If `reply` is the last reply of a full resync, also delete the old writes that the member no longer has.
         """
-        if reply.is_complete:
-            # A replica that has all of a member's changes is as much in sync as that member.
-            self.horizon.note_synced(min(reply.time_ms, reply.synced_ms))
         if self._resync is not None and self._resync.member == member:
             if not reply.is_complete:
                 return  # an interrupted resync starts over, so its cursor is not kept
-            # Delete the keys that the member did not send and that were written before its horizon.
-            self.replica.sweep(self._resync.last_change_before, self._resync.horizon_ms)
-            self.replica.horizon_ms = self._resync.horizon_ms
+            self.horizon.finish_resync(self._resync.states, reply.horizon_ms)
             self._resync = None
+        # During a resync, the other members' changes prove nothing, because they lack the forgotten deletions too.
+        if reply.is_complete and self._resync is None:
+            self._note_caught_up(member, reply)
         self._cursors[member] = reply.since  # in a reply, `since` is where the next query starts
+
+    def _note_caught_up(self, member: str, reply: GossipReply) -> None:
+        # A replica that has all of a member's changes is as much in sync as that member.
+        self.horizon.note_synced(min(reply.time_ms, reply.synced_ms))
 
     def _pass_on_and_ask_again(self, source: Source, reply: GossipReply, now: int) -> None:
         """Schedule replies that forward the changes or the flush in `reply` to our peers, and poll `source` again."""

@@ -23,12 +23,10 @@ class PendingFlushes:
 
     Attributes:
         deadline: The time at which `expire` must be called next.
-        has_any_timed_out: True from the first timeout onwards.
     """
 
     def __init__(self, out: Actions) -> None:
         self.deadline = NEVER
-        self.has_any_timed_out = False
         self._out = out
         self._requests: list[Request] = []
         self._deadlines: list[int] = []  # a heap, in which the deadline of a completed request stays until it passes
@@ -63,7 +61,6 @@ class PendingFlushes:
             if request.deadline_ms > now:
                 self._requests.append(request)
                 continue
-            self.has_any_timed_out = True
             request.error = CommitTimeout(
                 "the latest writes to eventual maps are not on a disk yet. They are kept in this "
                 "process, and will be saved as soon as a member with a working disk or etcd can be "

@@ -10,8 +10,8 @@ The horizon advances in two ways:
 * A member raises its horizon to the time of a checkpoint that is older than `eventual_memory_ms`. It then forgets the
   deletions that the checkpoint covers, except those whose own timestamps are not before the horizon.
 * A replica adopts a member's higher horizon if it has been in sync since that time, because it has then received all of
-  the forgotten deletions. Otherwise it resyncs: it reads everything the member has, and then deletes its own keys
-  that are older than the horizon and that the member does not have.
+  the forgotten deletions. Otherwise it resyncs: it reads everything the member has, and then deletes each value,
+  element or tally that is older than the horizon and that the member does not have.
 
 Invariant: a replica only accepts changes from a peer that has received every deletion that the replica has forgotten.
 Any other peer could bring a deleted key back. Two kinds of peer qualify:
@@ -19,6 +19,10 @@ Any other peer could bring a deleted key back. Two kinds of peer qualify:
 * A peer whose horizon is at least as high as the replica's.
 * A member that has been in sync since the replica's horizon. This matters if a member passes a new horizon to a client
   and then dies. All the remaining members have a lower horizon than the client, which must still be able to use them.
+
+It follows that a write whose deletion was forgotten never returns to a replica that has passed the horizon, provided
+that no replica claims too much. A stale replica therefore keeps its old horizon, and the old time at which it was in
+sync, until its resync is complete, whichever other peers it reads in the meantime. A new member counts as stale.
 """
 
 from __future__ import annotations
@@ -26,12 +30,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from coordlib.eventual.replica import Replica
+from coordlib.eventual.replica import PeerStates, Replica
 
 __all__ = ["Horizon"]
 
 CHECKPOINTS: Final = 8
 """The number of checkpoints taken during the time for which deletions are remembered."""
+
+ABSENCE_DIVISOR: Final = 64
+"""A replica counts as cut off once it has been out of sync for this fraction of that time, which is about an hour."""
 
 FIRST_CHECKPOINT_MS: Final = 5000
 """The delay of the first checkpoint after `Horizon.inherit`. A new member is in sync by then."""
@@ -68,6 +75,7 @@ class Horizon:
         self._replica = replica
         self._memory_ms = memory_ms
         self._interval_ms = memory_ms // CHECKPOINTS
+        self._absence_ms = memory_ms // ABSENCE_DIVISOR
         self._quorum = quorum
         self._caught_up_ms: dict[str, int] = {}  # by member: the latest time up to which we have all of its changes
         self._synced_ms = 0  # a time at which this replica is known to have been in sync
@@ -79,7 +87,15 @@ class Horizon:
 
     def note_synced(self, time_ms: int) -> None:
         """Record that this replica has every change that a majority had at `time_ms`."""
-        self._synced_ms = max(self._synced_ms, time_ms)
+        if time_ms > self._synced_ms:
+            self._synced_ms = time_ms
+            self._replica.absent_from_ms = time_ms + self._absence_ms
+
+    def finish_resync(self, peer_states: PeerStates, horizon_ms: int) -> None:
+        """Delete the old writes that are not among all the states of a peer, and adopt that peer's horizon."""
+        replica = self._replica
+        replica.sweep(peer_states, horizon_ms, self._absence_ms)
+        replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
 
     def remove_member(self, member: str) -> None:
         self._caught_up_ms.pop(member, None)

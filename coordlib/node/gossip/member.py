@@ -34,6 +34,7 @@ from coordlib.node.gossip.horizon import Horizon
 from coordlib.node.gossip.saving import SavedMaps, SaveProgress
 from coordlib.node.network.calls import CallNode
 from coordlib.node.network.scheduler import WorkKind, WorkScheduler
+from coordlib.wire.layout import INT_MAX
 from coordlib.wire.messages import GossipQuery, GossipReply
 
 __all__ = ["MemberGossip"]
@@ -70,11 +71,13 @@ class MemberGossip(Gossip):
         quorum: Callable[[], int],
         saved: SavedMaps | None,
     ) -> None:
-        super().__init__(node, out, replica, Horizon(replica, tuning.eventual_memory_ms, quorum))
+        horizon = Horizon(replica, tuning.eventual_memory_ms, lambda: INT_MAX if self._awaits_etcd else quorum())
+        super().__init__(node, out, replica, horizon)
         self.wanted_horizon_ms = 0
         self._scheduler = scheduler
         self._saving = SaveProgress(replica, self.horizon, has_disk=saved is not None)
         self._are_maps_in_etcd = False  # True if this member keeps its maps in etcd rather than on a disk
+        self._awaits_etcd = False  # it has not loaded them from there yet, so no majority can put it in sync
         self._is_sealed = False  # this member is shutting down, and accepts no more changes; see `seal`
         self._last_from_client = 0  # our last change number, as of the latest reply from a client
         self._clock_errors: dict[str, int] = {}  # by member: how many ms its clock is ahead of ours
@@ -186,9 +189,19 @@ class MemberGossip(Gossip):
         if safe > self._saved_by_member_up_to:
             self._saved_by_member_up_to = safe
             self._complete_flushes()
-        if reply.is_complete:
-            self.horizon.note_caught_up(member, reply.time_ms)
         self._record_progress(member, reply)
+
+    def _note_caught_up(self, member: str, reply: GossipReply) -> None:
+        was_ever_in_sync = self._was_ever_in_sync
+        self.horizon.note_caught_up(member, reply.time_ms)
+        super()._note_caught_up(member, reply)
+        if not was_ever_in_sync:
+            self._schedule_all_answers()  # clients may be waiting to load their maps
+
+    @property
+    def _was_ever_in_sync(self) -> bool:
+        """False while this member is new or has a new disk, and so cannot tell an empty map from one that it lacks."""
+        return self.horizon.synced_ms() > 0
 
     # -- answering -----------------------------------------------------------------------------------------
 
@@ -224,7 +237,8 @@ class MemberGossip(Gossip):
         # A member that is shutting down must learn whether the peer has all of its changes. Only the peer's next query
         # can say so, and the peer sends that query when it gets this reply.
         needs_acknowledgement = self._is_sealed and not self.is_kept_by(member)
-        is_urgent = is_overdue or has_flush_news or needs_acknowledgement
+        is_first_query = query.since == BEGINNING  # the peer's clients may not read until it has our reply
+        is_urgent = is_overdue or has_flush_news or needs_acknowledgement or is_first_query
 
         # The peer receives the changes of our own clients only through us. Any other change that is newer than its
         # query is likely to reach it directly, and can wait until the query times out.
@@ -257,7 +271,8 @@ class MemberGossip(Gossip):
         # sent at once. The client is loading if its query does not wait, is its first, or continues a partial reply.
         is_loading = not query.wait_ms or query.since == BEGINNING or peer.was_reply_partial
         has_completed_flush = peer.its_safe_place != peer.its_safe_place_sent
-        is_urgent = is_loading or is_overdue or has_completed_flush
+        # Until this member has been in sync, the client would only ask again.
+        is_urgent = (is_loading and self._was_ever_in_sync) or is_overdue or has_completed_flush
         size_bytes = self._send_changes(route, query, now, even_if_empty=is_urgent, coming={})
         self._scheduler.charge(route, size_bytes)
 
@@ -274,10 +289,21 @@ class MemberGossip(Gossip):
         if is_durable:
             self._complete_flushes()
 
+    def expect_maps_from_etcd(self) -> None:
+        """Record that this diskless member's maps are kept in etcd, and have yet to be loaded from there."""
+        self._are_maps_in_etcd = True
+        self._awaits_etcd = True
+
+    def loaded_from_etcd(self) -> None:
+        """Record that the replica has everything that is saved in etcd, so that clients can load their maps from it."""
+        self.reschedule()
+        self._awaits_etcd = False
+        self.horizon.note_synced(max(1, self.replica.horizon_ms))  # 0 would mean never
+        self._schedule_all_answers()
+
     def saved_in_etcd(self, up_to: int) -> None:
         """Record that this diskless member's changes up to number `up_to` have been saved in etcd."""
         self.reschedule()
-        self._are_maps_in_etcd = True
         self._saving.up_to = up_to
         self.horizon.release_checkpoints()
         self._complete_flushes()

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from coordlib.api.activities import Activities
+from coordlib.api.map_levels import MapLevels
 from coordlib.api.stored_names import StoredNames
 from coordlib.errors import CoordError, NoQuorum
 from coordlib.node.actions import Actions
@@ -91,6 +92,7 @@ class ClientProcess(SimulatedProcess, ClientDriver, PartialNode):
         """Set up the state that a real client gets from its constructors, which a simulation does not call."""
         super()._init_process(world, name)
         self.stored_names = StoredNames()
+        self.map_levels = MapLevels()
         self.instruments = Instruments()
         self.identity = f"{name} {self.start_number}"  # unique to this start, like `system.identify_process()`
         self.supervisor = None  # a real client may start its host's member, but here the world does that

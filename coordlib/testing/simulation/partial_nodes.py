@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from coordlib.api.map_levels import MapLevels
 from coordlib.api.stored_names import StoredNames
 from coordlib.node.client.copied_maps import CopiedMaps
 
@@ -38,6 +39,7 @@ class ImpatientNode(PartialNode):
     shard_count: int = 1
     drift_percent: int = 1
     stored_names: StoredNames = field(default_factory=StoredNames)
+    map_levels: MapLevels = field(default_factory=MapLevels)
 
     @property
     def maps(self) -> CopiedMaps:

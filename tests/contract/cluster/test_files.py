@@ -51,7 +51,7 @@ def write_everything(cluster: coordlib.Cluster) -> None:
     cluster.participant("shelf")(Shelf(VALUE))
     cluster.host_services()
     cluster.stream("prices").append(("Set", {"tea": VALUE}))
-    prices = cluster.map("prices", consistency="eventual")
+    prices = cluster.map("offers", consistency="eventual")
     prices["tea"] = VALUE
     prices.flush()
     cluster.map("prices")["tea"] = VALUE
@@ -63,8 +63,7 @@ def write_everything(cluster: coordlib.Cluster) -> None:
 def read_everything(cluster: coordlib.Cluster) -> list[Any]:
     cluster.participant("shelf")(Shelf(VALUE))
     cluster.host_services()
-    eventual = cluster.map("prices", consistency="eventual")
-    eventual.flush()  # waits until the map has been loaded
+    eventual = cluster.map("offers", consistency="eventual")
     return [
         cluster.map("prices")["tea"],
         eventual["tea"],

@@ -1,4 +1,8 @@
-"""A workload for eventual maps with every merge strategy. All replicas must converge without losing flushed writes."""
+"""
+A workload for eventual maps with every merge strategy.
+
+All replicas must converge without losing a flushed write, and without reviving anything whose removal was flushed.
+"""
 
 from __future__ import annotations
 
@@ -6,16 +10,19 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple, cast
 
 from coordlib.api.base import Node
-from coordlib.api.encoding.codec import decode_value, encode_key
+from coordlib.api.encoding.codec import decode_key, decode_value, encode_key
+from coordlib.api.map_levels import MapLevels
 from coordlib.api.maps.eventual import EventualMap
 from coordlib.api.maps.eventual_contents import ContentsLoader
 from coordlib.config.model import Tuning
+from coordlib.eventual.clock import milliseconds_of
 from coordlib.eventual.contents import Contents
 from coordlib.eventual.replica import Replica
 from coordlib.eventual.strategies import STRATEGIES
 from coordlib.eventual.strategies.base import FOREVER_MS, Strategy
 from coordlib.eventual.strategies.causal import Causal
 from coordlib.eventual.strategies.counter import CounterStrategy
+from coordlib.eventual.strategies.last_writer_wins import LastWriterWins
 from coordlib.node.etcd_log.eventual import rows_of
 from coordlib.node.etcd_log.keyring import Keyring
 from coordlib.node.etcd_log.layout import CLUSTER, REPLICA, Archive
@@ -32,6 +39,14 @@ __all__ = ["EventualMaps"]
 
 KEYS: Final = 4  # the number of keys in each map
 FLUSH_SHARE: Final = 0.3
+SEASONS: Final = 4
+"""
+The number of *seasonal* keys, which are written in one season, deleted in the next, and left alone in the others.
+
+A season is as long as deletions are remembered, so such a key is forgotten before it is used again.
+"""
+SEASONAL_SHARE: Final = 0.4
+SEASON_MS_MAX: Final = 5000
 TTL_SECONDS: Final = 2.0
 MEMORY_MS_MIN: Final = 3_600_000
 """If deletions are remembered for less time than this, a process that was partitioned may lose its writes."""
@@ -44,6 +59,10 @@ class _Node(NamedTuple):
 
     driver: ClientProcess
     shard_count: int = 1
+
+    @property
+    def map_levels(self) -> MapLevels:
+        return MapLevels()
 
     @property
     def clock(self) -> Callable[[], int]:
@@ -75,7 +94,9 @@ class _Changes:
 class _ImmediateLoader(ContentsLoader):
     def open(self, *, wait: bool = True) -> tuple[Replica, Contents]:
         replica = self.node.driver.replica
-        return replica, replica.open(self.name, self.resolve)
+        contents = replica.open(self.name, self.resolve)
+        contents.was_awaited = True
+        return replica, contents
 
 
 class _Map(EventualMap[Any, Any]):
@@ -112,9 +133,12 @@ class EventualMaps(Service):
         self._flushed_changes: dict[Worker, _Changes] = {}  # as of each worker's last flush, even if it has exited
         self._removed: set[int] = set()  # set elements that any process has removed, even without a flush
         self._adds = 0
+        self._deleted_ms: dict[Worker, dict[MapKey, int]] = {}  # when each worker last deleted a last-writer-wins key
+        self._flushed_deletions: list[tuple[MapKey, int]] = []
         self._has_lost_writes = False  # whether faults may have destroyed every copy of a flushed write
         self._disks: dict[str, SimulatedFileSystem] = {}
         memory_ms = min(tuning.eventual_memory_ms for tuning in env.world.tunings)
+        self._season_ms = min(memory_ms, SEASON_MS_MAX)
         self._forgets_deletions = memory_ms < MEMORY_MS_MIN
         self._is_short_of_space = any(
             tuning.eventual_size_bytes_max < Tuning().eventual_size_bytes_max for tuning in env.world.tunings
@@ -126,37 +150,60 @@ class EventualMaps(Service):
         stream = worker.stream(self.env, self.name)
         strategy = stream.choice(list(STRATEGIES.values()))
         map = _Map(cast(Node, _Node(worker.process)), strategy.name, strategy.name)
-        key = f"k{stream.randrange(KEYS)}"
+        is_seasonal = stream.random() < SEASONAL_SHARE
+        is_deletion = stream.random() < (0.5 if is_seasonal else 0.15)
+        if is_seasonal:
+            key = f"s{(self.env.world.now // self._season_ms - is_deletion) % SEASONS}"
+        else:
+            key = f"k{stream.randrange(KEYS)}"
+            is_deletion &= strategy.name not in ("counter", "set")  # their totals are checked
         is_flushed = stream.random() < FLUSH_SHARE
         written = self._written.setdefault(worker, {})
+        deleted_ms = self._deleted_ms.setdefault(worker, {})
+        changes = self._changes.setdefault(worker, _Changes())
 
         def write_gen(_: Task) -> OpGen[dict[MapKey, bytes]]:
-            contents, data = map._loader.open()[1], encode_key(key)
+            replica, contents = map._loader.open()
+            data = encode_key(key)
             before = contents.entries.get(data, (b"", 0))[0]
-            self._change(map, key, worker, stream)
+            if is_deletion:
+                now_ms = replica.clock.now_ms()
+                map.delete(key)
+                if isinstance(strategy, LastWriterWins):
+                    deleted_ms[contents.id, data] = now_ms
+            elif is_seasonal and strategy.name in ("counter", "set"):
+                map.add(key, 1 + stream.randrange(1000))
+            else:
+                self._change(map, key, worker, stream)
             after = contents.entries.get(data, (b"", 0))[0]
             if before and contents.strategy.merge(before, after) != after:
                 self.env.fail("eventual_maps", f"a write of {key} does not supersede the previous state")
             written[contents.id, data] = after
             if not is_flushed:
                 return {}
-            flushing, changes = dict(written), self._changes[worker].copy()
+            flushing, flushing_changes, flushing_deletions = dict(written), changes.copy(), dict(deleted_ms)
             yield from map._flush_gen(-1)
-            self._flushed_changes[worker] = changes
+            self._flushed_changes[worker] = flushing_changes
+            self._flushed_deletions += flushing_deletions.items()
             return flushing
 
         def ended(task: Task) -> None:
             if task.outcome is Outcome.DONE:
-                self._flushed += [
-                    (place, state) for place, state in task.result.items() if self._must_retain(place, state)
-                ]
+                for place, state in task.result.items():
+                    if self._must_retain(place, state):
+                        self._flushed.append((place, state))
+                    if written.get(place) == state:
+                        del written[place]  # once its tombstone is forgotten, it would look like a lost write
+                if self._forgets_deletions and task.result:
+                    self._update_safe_writes(None)  # while the disks still have the tombstones
 
-        self.env.begin(worker, self.name, f"write {key} ({strategy.name})", write_gen, ended)
+        what = "delete" if is_deletion else "write"
+        self.env.begin(worker, self.name, f"{what} {key} ({strategy.name})", write_gen, ended)
 
     def _change(self, map: _Map, key: str, worker: Worker, stream: RandomStream) -> None:
         value = self.env.new_value(f"{map.name} {key}", f"a write by {worker.name}")
         chance, strategy = stream.random(), map._loader.open()[1].strategy
-        changes = self._changes.setdefault(worker, _Changes())
+        changes = self._changes[worker]
         if isinstance(strategy, CounterStrategy):
             map.add(key)  # raises QuotaExceeded if there is no room
             self._adds += 1
@@ -170,8 +217,6 @@ class EventualMaps(Service):
             else:
                 map.add(key, value)
                 changes.added[value] = key
-        elif chance < 0.15:
-            map.delete(key)
         elif strategy.name == "keep-all":
             map[key] = [value]
         elif strategy.name == "last-writer-wins":
@@ -191,6 +236,7 @@ class EventualMaps(Service):
 
     def worker_ended(self, worker: Worker) -> None:
         self._written.pop(worker, None)
+        self._deleted_ms.pop(worker, None)
         self._changes.pop(worker, None)
 
     def member_ended(self, member: MemberProcess) -> None:
@@ -259,12 +305,20 @@ class EventualMaps(Service):
             safe[place] = _strategy(place).merge(safe.get(place, b""), state)
         for place, state in safe.items():
             strategy, found = _strategy(place), final.get(place, b"")
-            if strategy.is_live(state):
-                if not self._forgets_deletions and strategy.merge(found, state) != found:
-                    self._fail(place, "has lost a safe write", found, state)
-            elif self._are_clocks_right and found and strategy.is_live(found) and strategy.merge(state, found) == state:
+            if strategy.is_live(state) and not self._forgets_deletions and strategy.merge(found, state) != found:
+                self._fail(place, "has lost a safe write", found, state)
+            if self._are_clocks_right and _has_revived(strategy, found, state):
                 self._fail(place, "has come back after its deletion", found, state)
-        self._judge_counters_and_sets(final)
+        if self._are_clocks_right and not self._is_short_of_space:
+            self._judge_deletions(final)
+        self._judge_counters_and_sets({place: state for place, state in final.items() if not _is_seasonal(place)})
+
+    def _judge_deletions(self, final: dict[MapKey, bytes]) -> None:
+        """Check that each flushed deletion has beaten the earlier writes, whether or not its process had seen them."""
+        for place, deleted_ms in self._flushed_deletions:
+            strategy, found = _strategy(place), final.get(place, b"")
+            if strategy.is_live(found) and milliseconds_of(strategy.time(found)) < deleted_ms:
+                self.env.fail("eventual_maps", f"{place} is {found!r}, which is before its deletion at {deleted_ms}")
 
     def _judge_counters_and_sets(self, final: dict[MapKey, bytes]) -> None:
         known = {**self._flushed_changes, **self._changes}
@@ -292,6 +346,24 @@ class EventualMaps(Service):
 
     def _fail(self, place: MapKey, what: str, found: bytes, state: bytes) -> None:
         self.env.fail("eventual_maps", f"{place} {what}: it is {found!r}, and had {state!r}")
+
+
+def _is_seasonal(place: MapKey) -> bool:
+    _, key = place
+    return decode_key(key).startswith("s")
+
+
+def _has_revived(strategy: Strategy, found: bytes, safe: bytes) -> bool:
+    """Return True if `found` has a value, an element or a tally that the state `safe` has removed."""
+    if not strategy.is_live(found):
+        return False
+    merged = strategy.merge(found, safe)
+    if isinstance(strategy, Causal):
+        # "max" and "min" show only their winner, so read all the values as a set would.
+        return bool(set(Causal("set").values(found)) - set(Causal("set").values(merged)))
+    if isinstance(strategy, CounterStrategy):
+        return strategy.value(merged) < strategy.value(found)  # all amounts are positive
+    return not strategy.is_live(safe) and merged == safe
 
 
 def _contents(process: Process) -> Iterator[tuple[MapKey, bytes]]:

@@ -30,6 +30,7 @@ from tests.support.replicas import WALL_MS, new_replica
 LWW = LastWriterWins()
 MEMORY_MS = 8000
 HORIZON_MS = WALL_MS + MEMORY_MS
+LONG_AGO_MS = 1  # a time at which a member was in sync; 0 would mean never
 NOTHING, THEIRS = Place(0, 0), Place(2, 9)
 
 
@@ -87,7 +88,7 @@ class Node:
         state = LWW.put(b"", Stamp(time_of(WALL_MS), 2), 0)
         rows = tuple(KeyChange(self.map.id, key.encode(), state) for key in keys)
         reply = GossipReply(
-            self.queries[source].number, WALL_MS + self.now, 0, 0, THEIRS, True, rows, False, NOTHING, Usage()
+            self.queries[source].number, WALL_MS + self.now, 0, LONG_AGO_MS, THEIRS, True, rows, False, NOTHING, Usage()
         )
         self.gossip.receive(source, reply._replace(**fields), self.now)
 
@@ -137,6 +138,49 @@ def test_a_resync_completes_only_with_the_last_reply_from_its_source_member() ->
     assert node.keys() == "xz", "a peer with a lower horizon may have missed a deletion"
 
 
+def test_a_resync_also_drops_an_old_key_that_another_stale_replica_sends_in_the_meantime() -> None:
+    node = resyncing_node()
+    node.receive_reply("b", "wy")
+    node.receive_reply("a", "x", horizon_ms=HORIZON_MS)
+    assert node.keys() == "xz"
+
+
+def test_reading_another_member_does_not_replace_an_interrupted_resync() -> None:
+    node = resyncing_node()
+    node.receive_reply("b", horizon_ms=HORIZON_MS, synced_ms=WALL_MS + node.now)
+    node.gossip.link_down("a")
+    node.receive_reply("b", horizon_ms=HORIZON_MS, synced_ms=WALL_MS + node.now)
+    node.receive_reply("b", "xz", horizon_ms=HORIZON_MS)
+    assert node.keys() == "xz"
+
+
+def test_a_client_loads_no_map_from_a_member_that_has_never_been_in_sync() -> None:
+    node = Node("", is_member=False)
+    node.members.remove("a")
+    node.run(CONNECT_MS)
+    node.receive_reply("b", synced_ms=0)
+    assert not node.map.is_loaded
+    node.receive_reply("b", "z")
+    assert (node.map.is_loaded, node.keys()) == (True, "z")
+
+
+def test_a_new_member_answers_a_loading_client_as_soon_as_it_is_in_sync() -> None:
+    node = Node("")
+    assert node.receive_query(b"client") is None
+    node.receive_reply("a")
+    node.run(BATCH_MS)
+    assert node.replies[b"client"].synced_ms > 0
+
+
+def test_a_lone_member_answers_a_loading_client_once_it_has_read_etcd() -> None:
+    node = Node("", quorum=1)
+    node.gossip.expect_maps_from_etcd()
+    assert node.receive_query(b"client") is None
+    node.gossip.loaded_from_etcd()
+    node.run(BATCH_MS)
+    assert node.replies[b"client"].synced_ms > 0
+
+
 def test_a_resyncing_replica_answers_a_query_with_its_old_horizon() -> None:
     """
     Peers must reject data from a resyncing replica, because that data may include keys that were deleted elsewhere.
@@ -158,20 +202,28 @@ def test_a_resync_restarts_with_another_member_if_its_source_is_gone() -> None:
     assert (node.keys(), node.queries["a"].since) == ("xz", THEIRS)
 
 
-@pytest.mark.parametrize(("keys", "is_in_sync"), [("", False), ("xy", True)])
-def test_a_replica_that_is_empty_or_in_sync_adopts_the_horizon_of_a_member(keys: str, is_in_sync: bool) -> None:
-    node = Node(keys)
+@pytest.mark.parametrize(("is_member", "resyncs"), [(False, 0), (True, 1)])
+def test_only_an_empty_client_adopts_a_horizon_before_it_has_all_keys(is_member: bool, resyncs: int) -> None:
+    """A stale replica that resynced from a member with half of the keys would delete the other half everywhere."""
+    node = Node("", is_member=is_member)
+    node.now += 3 * MEMORY_MS
+    node.receive_reply("b", horizon_ms=HORIZON_MS, is_complete=False)
+    assert (node.replica.horizon_ms, node.gossip.counters["new_starts"]) == (0 if is_member else HORIZON_MS, resyncs)
+
+
+def test_a_member_that_is_in_sync_adopts_the_horizon_of_another() -> None:
+    node = Node()
     node.now += 3 * MEMORY_MS
     node.receive_query(b"client")
     node.receive_reply(b"client", horizon_ms=HORIZON_MS + 1)
-    node.receive_reply("b", is_complete=is_in_sync)
+    node.receive_reply("b")
     node.receive_reply("a", horizon_ms=HORIZON_MS)
-    assert (node.keys(), node.replica.horizon_ms, node.gossip.counters["new_starts"]) == (keys, HORIZON_MS, 0)
+    assert (node.keys(), node.replica.horizon_ms, node.gossip.counters["new_starts"]) == ("xy", HORIZON_MS, 0)
 
 
 @pytest.mark.parametrize("keys", ["", "xy"])
 def test_only_a_clients_first_query_is_answered_immediately_when_nothing_has_changed(keys: str) -> None:
-    node = Node(keys)
+    node = Node(keys, quorum=1)
     if not keys:
         node.replica.maps.clear()
     assert node.receive_query(b"client") is not None
@@ -404,7 +456,7 @@ def test_a_failed_save_is_retried_including_its_forgotten_deletions() -> None:
 
 
 def test_a_client_learns_the_size_of_the_maps_that_it_has_not_opened() -> None:
-    member, client = Node(), Node(is_member=False)
+    member, client = Node(quorum=1), Node(is_member=False)
     (name,) = client.queries
     member.gossip.receive(b"client", client.queries[name]._replace(maps=(b"\1other",)), 0)
     client.receive_reply(name, elsewhere=member.replies[b"client"].elsewhere)
@@ -422,7 +474,8 @@ def test_a_restarted_member_resumes_only_from_cursors_whose_changes_were_all_sav
 
 def test_a_horizon_rises_only_in_sync_with_a_majority_and_after_etcd_has_it() -> None:
     node = Node()
-    node.gossip.saved_in_etcd(0)
+    node.gossip.expect_maps_from_etcd()
+    node.gossip.loaded_from_etcd()
     node.run(2 * MEMORY_MS)
     assert node.gossip.wanted_horizon_ms == 0
     node.receive_reply("a")
@@ -432,6 +485,7 @@ def test_a_horizon_rises_only_in_sync_with_a_majority_and_after_etcd_has_it() ->
 
 def test_a_horizon_from_another_member_may_pass_all_checkpoints() -> None:
     node = Node("")
+    node.receive_reply("a", horizon_ms=HORIZON_MS)  # begins a resync
     node.receive_reply("a", horizon_ms=HORIZON_MS)
     node.gossip.saved_in_etcd(0)
     assert node.gossip.horizon.checkpoints == ()
@@ -440,6 +494,7 @@ def test_a_horizon_from_another_member_may_pass_all_checkpoints() -> None:
 def test_a_new_deletion_is_remembered_while_the_clock_is_behind_the_horizon() -> None:
     """If the deletion were forgotten early, a member that had missed it could bring the key back."""
     node = Node("")
+    node.receive_reply("a", horizon_ms=HORIZON_MS)  # begins a resync
     node.receive_reply("a", "v", horizon_ms=HORIZON_MS)
     node.replica.write(node.map, b"v", lambda state, _: LWW.tombstone_of(state))
     node.receive_query("a", has=2)
@@ -514,12 +569,12 @@ def test_a_member_answers_the_last_query_of_a_download_immediately() -> None:
     """When downloads take turns, the member cannot tell from its previous reply that the client is still loading."""
     client = Node("", is_member=False)
     client.receive_reply("b", since=Place(1, 2), is_complete=False)
-    member = Node()
+    member = Node(quorum=1)
     member.gossip.receive(b"client", client.queries["b"], 0)
     assert member.replies[b"client"].is_complete
 
 
-@pytest.mark.parametrize("synced_ms", [0, WALL_MS])
+@pytest.mark.parametrize("synced_ms", [LONG_AGO_MS, WALL_MS])
 def test_a_client_asks_another_member_for_a_new_map_if_its_own_may_still_be_catching_up(synced_ms: int) -> None:
     """The last member's answer counts even if it is out of sync too, because eventual maps need no quorum."""
     node = Node("", is_member=False)

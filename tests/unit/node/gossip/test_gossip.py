@@ -255,7 +255,7 @@ def test_flush_waits_until_a_member_has_the_writes(world: World) -> None:
     assert agreed_contents(world) == {"a": "", "b": ""}
 
 
-def test_a_client_waits_for_a_maps_initial_contents_unless_an_earlier_wait_has_timed_out(world: World) -> None:
+def test_a_client_waits_for_a_maps_initial_contents(world: World) -> None:
     put(world.member("n1"), "a")
     client = world.start_client("c1")
     full = first_use(client, "presence")
@@ -269,9 +269,6 @@ def test_a_client_waits_for_a_maps_initial_contents_unless_an_earlier_wait_has_t
     late = first_use(client, "late")
     world.run(1100)
     assert isinstance(late.error, CommitTimeout)
-    next_one = first_use(client, "next")
-    world.run(100)
-    assert next_one.reply == b""
 
 
 def test_a_short_lived_client_closes_only_when_a_member_has_its_writes(world: World) -> None:
@@ -588,11 +585,31 @@ def test_a_restarted_member_keeps_its_maps_and_receives_only_newer_changes(world
     assert counters(back)["new_starts"] == 0
 
 
+def test_a_member_that_restarts_alone_serves_its_maps_only_if_it_has_kept_them() -> None:
+    with World(1, members=3) as world:
+        world.start_all()
+        put(world.member("n1"), "a")
+        world.run(3000)
+        for member in world.up_members:
+            member.kill()
+        world.disks["n2"].maps.clear()
+        world.disks["n2"].map_notes = b""
+        world.start_member("n2")
+        client = world.start_client("c1")
+        first = first_use(client, "presence", 30_000)
+        world.run(10_000)
+        assert first.reply is None
+        world.member("n2").kill()
+        world.start_member("n1")
+        assert world.run(15_000, lambda: first.reply == b"")
+        assert contents(client) == {"a": ""}
+
+
 def test_unsaved_writes_that_are_lost_in_a_crash_are_recovered_from_other_members(world: World) -> None:
     put(world.member("n5"), "a", "1")
     world.run(2000)
     put(world.member("n5"), "c")
-    world.run(SOON_MS // 2)
+    assert world.run(2 * SAVE_MS, lambda: world.member("n5").kernel.gossip._saving.up_to == 2)
     put(world.member("n5"), "a", "2")
     put(world.member("n5"), "b")
     world.run(SOON_MS // 2)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -20,7 +19,7 @@ from coordlib.operations.request import OpGen
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.member_process import MemberProcess
 from coordlib.testing.simulation.world import NetworkProfile, World
-from tests.simulation.campaign.workloads.eventual_maps import _Map
+from tests.simulation.campaign.workloads.eventual_maps import _Map, _Node
 from tests.simulation.checks.invariants import Invariants
 from tests.simulation.checks.marks import Marks
 from tests.support.harnesses.node import leader_of, run
@@ -176,7 +175,7 @@ def test_the_last_old_member_stays_until_a_new_one_has_the_eventual_maps() -> No
     ) as cluster:
 
         def notes(process: MemberProcess) -> _Map:
-            return _Map(cast(Any, SimpleNamespace(driver=process, shard_count=1)), "notes", None)
+            return _Map(cast(Any, _Node(process)), "notes", None)
 
         notes(cluster.member("n1")).update({str(number): bytes(130_000) for number in range(60)})
         newcomer = cluster.start("n2", endpoints("n1"))
