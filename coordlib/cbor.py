@@ -38,6 +38,7 @@ __all__ = [
     "MALFORMED",
     "MAP",
     "TAG",
+    "TEXT",
     "UINT",
     "UNCHECKED_SIZE_BYTES_MAX",
     "CBORError",

@@ -18,17 +18,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import MISSING
 from decimal import Decimal
 from functools import cache, cached_property
-from typing import Any, Final
+from typing import Any, Final, Literal, get_origin
 
 from coordlib.api.encoding.codec import check_value, decode_value, encode_value
 from coordlib.api.encoding.constraints import checker_for
 from coordlib.api.encoding.equality import check_equal
-from coordlib.api.encoding.fields import has_translated_fields, is_model, objects, records, stored_fields
+from coordlib.api.encoding.fields import Record, has_translated_fields, is_model, objects, records, stored_fields
 from coordlib.api.encoding.hints import field_names
 from coordlib.api.encoding.marks import Mark, Marks, read_marks
-from coordlib.api.encoding.unfit import Unfit
+from coordlib.api.encoding.models import dump_model
+from coordlib.api.encoding.unfit import Unfit, call_or_refuse
 from coordlib.api.encoding.value_types import TypedCodec
 
 __all__ = ["CallCodec"]
@@ -89,7 +91,7 @@ class CallCodec(TypedCodec):
             return self.restore(plain)
         for record in records(self.value_type, plain):
             if is_model(record.kind) and id(record.stored) in marks:
-                _leave_out_defaults(record.kind, record.stored, marks[id(record.stored)])
+                _prepare_unset_fields(record, marks[id(record.stored)])
         value = self.restore(plain)
         for part, stored, _ in objects(value, plain):
             if is_model(type(part)) and type(stored) is dict:
@@ -98,21 +100,24 @@ class CallCodec(TypedCodec):
         return value
 
 
-def _leave_out_defaults(kind: Any, record: dict[str, Any], marks: dict[str, Mark]) -> None:
-    """Remove the unset fields that the model's own defaults provide, so that its validators see them as unset too."""
-    declared = stored_fields(kind)
-    for name, field in declared.items():
-        aliases = [str(path[0]) for path in field.aliases if path[0] in record]
-        if name not in record:
-            if aliases and marks.get(aliases[0]) is Mark.UNSET:  # the sender has the field under another name
+def _prepare_unset_fields(record: Record, marks: dict[str, Mark]) -> None:
+    """Remove the unset fields that a model's own defaults provide, so that its validators see them as unset too."""
+    stored = record.stored
+    for name, field in stored_fields(record.kind).items():
+        aliases = field.aliases and [str(path[0]) for path in field.aliases if path[0] in stored]
+        if aliases:  # the field must stay, or the value of the alias would take its place
+            if name not in stored and marks.get(aliases[0]) is Mark.UNSET:
                 marks[name] = Mark.UNSET
-        elif marks.get(name) is Mark.UNSET and not aliases and _is_same(record[name], field.default):
-            del record[name]  # if the record had an alias too, its value would take the place of this one
+        elif marks.get(name) is Mark.UNSET and _is_same(stored.get(name, MISSING), field.default):
+            # The class of a union is chosen by the fields that the record has, and a `Literal` may be a discriminator.
+            is_needed = record.is_in_union or get_origin(record.kind.model_fields[name].annotation) is Literal
+            if not is_needed:
+                del stored[name]
 
 
 def _is_same(one: Any, other: Any) -> bool:
     """Return True if two values cannot be told apart. Only simple values qualify, because 1 equals 1.0 and True."""
-    return type(one) is type(other) and (one in _NOTHING or type(one) in (bool, int, float, str)) and one == other
+    return type(one) is type(other) and (type(one) in (bool, int, float, str) or one in _NOTHING) and one == other
 
 
 def _field_marks(value: Any, record: dict[str, Any], *, is_argument: bool) -> Iterator[tuple[str, Mark]]:
@@ -168,7 +173,12 @@ def _dropped_fields(value: Any, record: dict[str, Any], marks: dict[str, Mark]) 
         has_lost_keys = value.keys() < record.keys()
         return {name: part for name, part in record.items() if name not in value} if has_lost_keys else {}
     unknown = _undeclared(type(value), record)
-    return {} if unknown and has_translated_fields(value, {*record, *marks}) else unknown
+    if not unknown or has_translated_fields(value, {*record, *marks}):
+        return {}
+    if is_model(type(value)) and type(value).__pydantic_decorators__.model_serializers:  # which may add fields
+        dumped = call_or_refuse(type(value).__name__, dump_model, value)
+        return {name: part for name, part in unknown.items() if type(dumped) is not dict or name not in dumped}
+    return unknown
 
 
 def _undeclared(kind: Any, record: dict[str, Any]) -> dict[str, Any]:

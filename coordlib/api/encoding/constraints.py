@@ -17,7 +17,7 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache, partial
-from typing import Annotated, Any, Final, Union, get_args, get_origin, is_typeddict
+from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin, is_typeddict
 
 from coordlib.api.encoding.hints import field_names, field_types, resolve, split_annotated
 from coordlib.api.encoding.plain_types import PLAIN_TYPES
@@ -49,8 +49,8 @@ _TESTS: Final[dict[str, Callable[[Any, Any], object]]] = {
     "tz": lambda value, tz: (value.tzinfo is not None) == bool(tz),
 }
 
-# pydantic's metadata that parses raw input, and so cannot be applied to a value that already has its type.
-_PARSERS: Final = ("BeforeValidator", "PlainValidator", "WrapValidator", "Json", "EncodedStr", "EncodedBytes")
+# pydantic's own kinds of constraint. Its other metadata is about parsing raw input, or about serializing.
+_PYDANTIC_CONSTRAINTS: Final = ("AfterValidator", "UuidVersion", "_PydanticGeneralMetadata")
 
 
 def checker_for(kind: Any) -> Checker | None:
@@ -103,7 +103,7 @@ def _parts_checker(kind: Any) -> Checker:
     origin = get_origin(kind) or kind
     arguments = get_args(kind)
     if origin is Union:
-        return partial(_check_union, [(_class_of(option), _checker(option)) for option in arguments])
+        return partial(_check_union, [(_matcher(option), _checker(option)) for option in arguments])
     if hints := _field_hints(kind):
         return partial(_check_fields, {name: _checker(hint) for name, hint in hints.items()})
     if not isinstance(origin, type) or not issubclass(origin, Collection) or not arguments:
@@ -111,20 +111,23 @@ def _parts_checker(kind: Any) -> Checker:
     return partial(_check_items, [_checker(argument) for argument in arguments if argument is not ...])
 
 
-def _class_of(option: Any) -> type:
-    """Return the class of the values that an option of a union restores, or `object` if there is no such class."""
+def _matcher(option: Any) -> Callable[[Any], bool]:
+    """Return a function that says whether an option of a union may have restored a value."""
     kind = resolve(option)
     origin = get_origin(kind) or kind
-    if is_typeddict(origin):
-        return dict
-    return origin if isinstance(origin, type) and origin not in (Any, Union) else object
+    if origin is Literal:
+        return lambda value: value in get_args(kind)
+    if origin in (Any, Union) or not isinstance(origin, type):
+        return lambda _: True
+    restored_class = dict if is_typeddict(origin) else origin
+    return lambda value: isinstance(value, restored_class)
 
 
-def _check_union(options: list[tuple[type, Checker]], value: Any) -> None:
-    """Accept a value that satisfies one of the options of its own class."""
+def _check_union(options: list[tuple[Callable[[Any], bool], Checker]], value: Any) -> None:
+    """Accept a value that satisfies one of the options that it matches."""
     refusal = None
-    for kind, check in options:
-        if isinstance(value, kind):
+    for matches, check in options:
+        if matches(value):
             try:
                 check(value)
                 return
@@ -181,7 +184,10 @@ def _flatten(metadata: Iterable[Any]) -> Iterator[Any]:
             yield from _flatten(item)
         elif _library_of(item) == "pydantic" and type(item).__name__ == "FieldInfo":
             yield from _flatten(item.metadata)
-        elif _library_of(item) in ("annotated_types", "msgspec", "pydantic") and type(item).__name__ not in _PARSERS:
+        elif _library_of(item) == "pydantic":
+            if type(item).__name__ in _PYDANTIC_CONSTRAINTS and not hasattr(item, "union_mode"):
+                yield item
+        elif _library_of(item) in ("annotated_types", "msgspec"):
             yield item
 
 
@@ -199,6 +205,8 @@ def _check_constraint(constraint: Any, value: Any) -> None:
 def _satisfies(constraint: Any, value: Any) -> bool:
     if type(constraint).__name__ == "Predicate":
         return bool(constraint.func(value))
+    if type(constraint).__name__ == "Not":
+        return not constraint.func(value)
     if type(constraint).__name__ == "Timezone" and constraint.tz is None:
         return value.tzinfo is None
     arguments = {name: getattr(constraint, name, None) for name in _TESTS}

@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import math
 import sys
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from contextlib import suppress
 from dataclasses import MISSING, Field, fields
 from functools import cache, partial
 from itertools import repeat
+from types import NoneType
 from typing import Any, Final, Literal, NamedTuple, NotRequired, Union, get_args, get_origin
 
 from coordlib.api.encoding.hints import field_names, field_types, resolve
@@ -120,6 +122,14 @@ def _stored_hints(kind: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
     return declared
 
 
+def _split(kind: Any) -> tuple[Any, tuple[Any, ...]]:
+    """Return the origin and the arguments of the type that `kind` stands for."""
+    if isinstance(kind, type) and kind is not object:
+        return kind, ()
+    kind = resolve(kind)
+    return get_origin(kind) or kind, get_args(kind)
+
+
 def _has_fields(kind: Any) -> bool:
     return isinstance(kind, type) and field_names(kind) is not None
 
@@ -149,14 +159,17 @@ def reachable(kind: Any) -> list[Any]:
 
 
 class Record(NamedTuple):
-    kind: type
+    kind: Any
     stored: dict[str, Any]
     place: str  # such as "['lines'][0]", or "" for the whole value
     # Expressions that lead to all such records. Each but the last is iterated, and the next begins with its item.
     path: tuple[str, ...]
+    is_in_union: bool  # at any depth; `X | None` does not count
 
 
-def records(kind: Any, stored: Any, place: str = "", path: tuple[str, ...] = ("",)) -> Iterator[Record]:
+def records(
+    kind: Any, stored: Any, place: str = "", path: tuple[str, ...] = ("",), *, is_in_union: bool = False
+) -> Iterator[Record]:
     """Yield the records in a stored value of type `kind`. The caller may change each before its fields are visited."""
     if type(stored) not in _CONTAINERS:
         return
@@ -164,40 +177,38 @@ def records(kind: Any, stored: Any, place: str = "", path: tuple[str, ...] = (""
     def extended(step: str) -> tuple[str, ...]:
         return (*path[:-1], path[-1] + step)
 
-    kind = resolve(kind)
-    origin = get_origin(kind) or kind
-    arguments = get_args(kind)
+    origin, arguments = _split(kind)
+    is_choice = origin is Union and len(arguments) - (NoneType in arguments) > 1
+    visit = partial(records, is_in_union=is_in_union or is_choice)
     if origin is Union:
         # Like a converter, assume the class whose fields match most closely.
-        yield from records(min(arguments, key=partial(_mismatch, stored)), stored, place, path)
+        yield from visit(min(arguments, key=partial(_mismatch, stored)), stored, place, path)
     elif _is_root_model(origin):
-        yield from records(_stored_hints(origin, ())["root"], stored, place, path)
+        yield from visit(_stored_hints(origin, ())["root"], stored, place, path)
     elif _has_fields(origin):
         hints = _stored_hints(origin, arguments)
         if type(stored) is dict:
-            yield Record(origin, stored, place, path)
+            yield Record(origin, stored, place, path, is_in_union)
             for name, hint in hints.items():
                 if type(stored.get(name)) in _CONTAINERS:
-                    yield from records(hint, stored[name], f"{place}[{name!r}]", extended(f".get({name!r}, {{}})"))
+                    yield from visit(hint, stored[name], f"{place}[{name!r}]", extended(f".get({name!r}, {{}})"))
         else:  # pydantic and msgspec store a named tuple by position
             for index, (hint, item) in enumerate(zip(hints.values(), stored, strict=False)):
-                yield from records(hint, item, f"{place}[{index}]", extended(f"[{index}]"))
+                yield from visit(hint, item, f"{place}[{index}]", extended(f"[{index}]"))
     elif type(stored) is dict and len(arguments) == 2:
         for key, item in stored.items():
-            yield from records(arguments[1], item, f"{place}[{key!r}]", (*extended(".values()"), ""))
+            yield from visit(arguments[1], item, f"{place}[{key!r}]", (*extended(".values()"), ""))
     elif type(stored) is not dict and arguments:
         has_fixed_length = origin is tuple and arguments[-1] is not ...
         item_hints = arguments if has_fixed_length else repeat(arguments[0])
         for index, (hint, item) in enumerate(zip(item_hints, stored, strict=False)):
             item_path = extended(f"[{index}]") if has_fixed_length else (*path, "")
-            yield from records(hint, item, f"{place}[{index}]", item_path)
+            yield from visit(hint, item, f"{place}[{index}]", item_path)
 
 
 def _mismatch(stored: Any, option: Any) -> tuple[float, ...]:
     """Return a key that sorts the types of a union by how closely they match `stored`, or a list's first item."""
-    option = resolve(option)
-    origin = get_origin(option) or option
-    arguments = get_args(option)
+    origin, arguments = _split(option)
     if origin is Union:
         return min(_mismatch(stored, inner) for inner in arguments)
     is_dict = origin in (dict, Mapping, MutableMapping)
@@ -236,25 +247,25 @@ def objects(value: Any, stored: Any, place: str = "") -> Iterator[tuple[Any, Any
         yield from objects(value.root, stored, place)
         return
     keys = stored.keys() if type(stored) is dict else range(len(stored))
+    nested = [key for key in keys if type(stored[key]) in _CONTAINERS]
     parts: Mapping[Any, Any]
-    if _has_fields(kind):
+    if field_names(kind) is not None:
         yield value, stored, place
-        declared = stored_fields(kind)
-        names = declared if type(stored) is dict else keys
-        parts = {
-            key: getattr(value, field.attribute, None) for key, field in zip(names, declared.values(), strict=False)
-        }
+        declared: Mapping[Any, StoredField] = stored_fields(kind)
+        if type(stored) is not dict:
+            declared = dict(enumerate(declared.values()))
+        parts = {key: getattr(value, declared[key].attribute, None) for key in nested if key in declared}
     elif isinstance(value, Mapping) and type(stored) is dict:
         yield value, stored, place
         parts = value if value.keys() <= stored.keys() else dict(zip(keys, value.values(), strict=False))
-    elif isinstance(value, list | tuple) and type(stored) is not dict and len(value) == len(stored):
+    elif isinstance(value, list | tuple | deque) and type(stored) is not dict and len(value) == len(stored):
         parts = dict(enumerate(value))
     else:
         if isinstance(value, set | frozenset):
             yield value, stored, place
         return
-    for key in keys:
-        if type(stored[key]) in _CONTAINERS and key in parts:
+    for key in nested:
+        if key in parts:
             yield from objects(parts[key], stored[key], f"{place}[{key!r:.50}]")
 
 

@@ -31,6 +31,17 @@ type Marks = dict[int, dict[str, Mark]]
 
 _NAME_SIZE_BYTES_MAX: Final = 255  # a longer name needs a wide head anyway
 _MARKED_HEAD: Final = re.compile(rb"[\x79-\x7b]\x00")
+_MARKS: Final = {mark.value: mark for mark in Mark}
+
+
+def _size_of(first_byte: int) -> int:
+    """Return the size of an item if its first byte tells that, and otherwise 0."""
+    major, _, size = cbor.read_head(bytes([first_byte]), 0)
+    is_long_string = major in (cbor.BYTES, cbor.TEXT) and first_byte & 31 >= 24
+    return 0 if is_long_string or major in (cbor.ARRAY, cbor.MAP, cbor.TAG) else size
+
+
+_SIZES: Final = [_size_of(first_byte) for first_byte in range(256)]
 
 
 def encode_name(name: str, mark: Mark) -> bytes:
@@ -51,13 +62,17 @@ def read_marks(data: bytes, decoded: Any) -> Marks:
 
 def _read_item(data: bytes, offset: int, decoded: Any, marks: Marks) -> int:
     """Add the marks in the item at `offset` to `marks`, and return the offset of the next item."""
+    first_byte = data[offset]
+    if size := _SIZES[first_byte]:
+        return offset + size
     major, count, offset = cbor.read_head(data, offset)
     if major == cbor.TAG:  # a tuple is a tagged array that begins with the name of the type
         return _read_item(data, offset, [None, *decoded] if type(decoded) is tuple else None, marks)
     if major == cbor.MAP and type(decoded) is dict:
         for name, part in decoded.items():
-            if _MARKED_HEAD.match(data, offset):
-                marks.setdefault(id(decoded), {})[name] = Mark(data[offset])
+            mark = _MARKS.get(data[offset])
+            if mark is not None and data[offset + 1] == 0:
+                marks.setdefault(id(decoded), {})[name] = mark
             offset = _read_item(data, offset, None, marks)
             offset = _read_item(data, offset, part, marks)
     elif major in (cbor.ARRAY, cbor.MAP):

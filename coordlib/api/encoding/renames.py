@@ -31,6 +31,8 @@ def apply_aliases(kind: Any, stored: Any) -> None:
     """Change a stored value of type `kind` in place, so that it has each field under its name and under no alias."""
     for record in records(kind, stored):
         declared = stored_fields(record.kind)
+        if record.stored.keys() == declared.keys():
+            continue
         paths = [(name, path) for name, field in declared.items() for path in field.aliases]
         found = [(name, _look_up(record.stored, path)) for name, path in paths]
         for name, part in found:

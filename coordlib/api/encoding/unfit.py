@@ -62,5 +62,6 @@ def invalid(what: str, error: Exception) -> Unfit:
     reason = str(error)
     with suppress(AttributeError, LookupError, TypeError):  # only the first error that pydantic found
         first = error.errors()[0]  # type: ignore[attr-defined]
-        reason = f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
+        place = ".".join(map(str, first["loc"]))
+        reason = f"{place}: {first['msg']}" if place else first["msg"]
     return Unfit(f"it is not a valid {what}: {reason}")

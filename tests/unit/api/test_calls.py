@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from datetime import UTC, datetime
 from decimal import Decimal
-from typing import Annotated, Any, NamedTuple, NewType, NotRequired, TypedDict
+from typing import Annotated, Any, Literal, NamedTuple, NewType, NotRequired, TypedDict
 from uuid import UUID, uuid4
 
 import annotated_types
@@ -96,6 +96,29 @@ def test_a_validator_sees_which_fields_are_unset(send: Any) -> None:
             return self
 
     assert send(Either(city="Bern"), Either, Either).city == "Bern"
+
+
+class Cat(BaseModel):
+    kind: Literal["cat"] = "cat"
+
+
+class Dog(BaseModel):
+    kind: Literal["dog"] = "dog"
+
+
+class Owner(BaseModel):
+    pet: Annotated[Cat | Dog, Field(discriminator="kind")]
+    contacts: list[Patch | Address]
+
+
+@both_ways
+def test_unset_fields_still_tell_the_classes_of_a_union_apart(send: Any) -> None:
+    owner = Owner(pet=Dog(), contacts=[Address()])
+    received = send(owner, Owner, Owner)
+    assert received == owner
+    assert received.model_dump(exclude_unset=True) == {"pet": {}, "contacts": [{}]}
+    pet = Annotated[Cat | Dog, pydantic.Discriminator("kind")]
+    assert send(Dog(), pet, pet) == Dog()
 
 
 def test_a_field_that_the_host_has_renamed_stays_unset() -> None:
@@ -216,7 +239,12 @@ def test_a_field_that_a_model_takes_in_its_own_way_is_not_unknown() -> None:
 
     class Open(BaseModel, extra="allow"): ...
 
-    for kind in (Aliased, Translated, Open):
+    class Derived(BaseModel):
+        @pydantic.model_serializer
+        def with_amount(self) -> Any:
+            return {"amount": 5}
+
+    for kind in (Aliased, Translated, Open, Derived):
         assert list(as_argument({"amount": 5}, Any, kind).model_dump().values()) == [5]
 
 
@@ -255,6 +283,8 @@ NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
     [
         (PositiveInt, 1, 0),
         (Cents | None, None, -1),
+        (Literal[-1] | PositiveInt, -1, 0),
+        (Annotated[int | str, Field(union_mode="left_to_right", strict=True, gt=0)], 1, 0),
         (PositiveInt | str, "-1", -1),
         (PositiveInt | pydantic.NegativeInt, -1, 0),
         (Annotated[int | None, Field(gt=0), ["unhashable"]], None, 0),
