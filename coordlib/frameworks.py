@@ -121,6 +121,8 @@ def like_a_request() -> Iterator[None]:
 
     A framework only replaces broken and old connections around a web request. Without this, a thread or task that
     serves no requests would keep a broken connection for ever.
+
+    Enter this block outside the callback's own context, so that a clean-up can keep a connection for the next callback.
     """
     CALLBACK.fire()
     outer = callback_cleanups.get()

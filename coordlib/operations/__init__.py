@@ -10,6 +10,7 @@ modules support them:
 
 * `special_requests` has the kinds of request that the node holds back, combines or uses to undo a command.
 * `parallel` runs several blocking steps concurrently, and `pool` provides the worker threads.
+* `isolation` gives each of the application's callbacks its own context.
 * `backoff` computes the delays between retries.
 * `instruments` measures operations for metrics and traces.
 * `aio` imports asyncio only when it is needed.

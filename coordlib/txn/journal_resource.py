@@ -19,6 +19,7 @@ from __future__ import annotations
 import logging
 import threading
 from contextlib import suppress
+from contextvars import copy_context
 from typing import Protocol
 
 from coordlib.frameworks import like_a_request
@@ -91,7 +92,7 @@ class JournalResource(Recoverable):
         """
         for record in self.journal.records(self.service):
             if record.state == JournalState.PREPARED:
-                self.handler.restore(record.redo)
+                copy_context().run(self.handler.restore, record.redo)
             else:
                 self.deliver_outcome(record)
 
@@ -123,11 +124,9 @@ class JournalResource(Recoverable):
         try:
             if self.journal.get(*key) is None:
                 return  # another thread has finished the branch in the meantime
+            finish = self.handler.commit if record.state == JournalState.COMMITTED else self.handler.abort
             with like_a_request():
-                if record.state == JournalState.COMMITTED:
-                    self.handler.commit(record.redo)
-                else:
-                    self.handler.abort(record.redo)
+                copy_context().run(finish, record.redo)  # see `operations.isolation`
             self.journal.remove(*key)
         except Exception:
             log.exception(
@@ -188,7 +187,7 @@ class JournalBranch(Branch[None]):
 
     def prepare(self) -> Vote:
         try:
-            redo = self.resource.handler.prepare(self._work)
+            redo = copy_context().run(self.resource.handler.prepare, self._work)
         except Exception as error:
             name = text_of(self._gtid)
             extra = {"event": "service.raised", "gtid": name}
@@ -198,7 +197,7 @@ class JournalBranch(Branch[None]):
             return Vote.READ_ONLY
         if type(redo) is not bytes:
             # The journal cannot store this, so the vote is NO. The handler must first undo what it has reserved.
-            self.resource.handler.abort(redo)
+            copy_context().run(self.resource.handler.abort, redo)
             raise BranchFailed(
                 f"prepare() of service {self.resource.service!r} returned a {type(redo).__name__}: return bytes for "
                 "commit() and abort(), or None if nothing was changed"
@@ -230,7 +229,7 @@ class JournalBranch(Branch[None]):
         # `prepare` failed to write the record, the handler still has changes reserved.
         redo, self._reserved_redo = self._reserved_redo, None
         if redo is not None:
-            self.resource.handler.abort(redo)
+            copy_context().run(self.resource.handler.abort, redo)
 
     def _commit_or_roll_back(self, commit: bool) -> None:
         branch = PreparedBranch(self._gtid, self.bqual, detail="")

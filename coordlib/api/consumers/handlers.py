@@ -5,6 +5,8 @@ There is one handler for each event type. The worker retries an event whose hand
 that is raised, such as SystemExit, would stop the worker. This module therefore converts those exceptions to
 RuntimeError, unless they may be a real request to stop.
 
+Each call has its own context (see `operations.isolation`).
+
 Invariant: a call for an event succeeds only once the messages that the handler's transactions have deferred are
 published (see `owed_messages`). A view's handlers are exempt, because they commit together with its checkpoint.
 """
@@ -14,6 +16,7 @@ from __future__ import annotations
 import inspect
 import threading
 from collections.abc import Callable, Mapping
+from contextvars import copy_context
 from functools import partial
 from typing import Any, Final, TypeAlias
 
@@ -23,7 +26,9 @@ from coordlib.api.streams.events import Event
 from coordlib.api.streams.selection import Selection
 from coordlib.errors import FlavourError, UsageError
 from coordlib.operations.aio import asyncio
-from coordlib.operations.request import Do, OpGen
+from coordlib.operations.isolation import in_own_context
+from coordlib.operations.request import Do, OpGen, run
+from coordlib.operations.tasks import arun
 
 __all__ = ["Handler", "Handlers", "call", "check_handler"]
 
@@ -108,7 +113,7 @@ class Handlers:
     def call(self, event: Event, *view: Any) -> None:
         """Call the event's handler on this thread. `view` is the map or cursor that a projection updates, if any."""
         if view:
-            call(self._handler_of(event), event, *view)
+            copy_context().run(call, self._handler_of(event), event, *view)
         else:
             self._node.run(self.call_gen(event))
 
@@ -120,8 +125,10 @@ class Handlers:
         first tries that message again, and does not call a handler that has already returned.
         """
         owed = self._take(event) or OwedMessages()
+        attempt = owed.attempt_gen(Do(partial(self._call, event), partial(self._call_async, event)))
         try:
-            yield from owed.attempt_gen(Do(partial(self._call, event), partial(self._call_async, event)))
+            # The whole attempt is isolated, because it may also call hooks that an earlier one has left.
+            yield in_own_context(partial(run, self._node, attempt), partial(arun, self._node, attempt))
         except Exception:
             self._keep(event, owed)
             raise

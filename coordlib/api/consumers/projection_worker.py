@@ -19,6 +19,7 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
+from contextvars import copy_context
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -345,7 +346,8 @@ class ProjectionWorker:
             change(*target)
 
         with like_a_request():  # frameworks such as Django manage their connections as they do around a request
-            view.advance(self._checkpoint, checkpoint, change_if_held, grant)
+            # Each handler has its own context, but the hooks that it registers only run when the batch commits.
+            copy_context().run(view.advance, self._checkpoint, checkpoint, change_if_held, grant)
         self._checkpoint = checkpoint
         self.current = None
 

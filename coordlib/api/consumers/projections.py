@@ -194,7 +194,8 @@ class AsyncProjection(_ProjectionBase, TaskRunner):
     """
     The asyncio version of `Projection`. Its handlers are plain functions, and run on a dedicated thread.
 
-    If the projection is cancelled, that thread still finishes its current batch.
+    If the projection is cancelled, that thread still finishes its current batch. Only a caller that holds a lock or
+    leads an election waits for that.
     """
 
     async def _awork(self, worker: Worker) -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextvars
 import logging
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -19,10 +20,12 @@ from typing import Final, Self, TypeVar
 
 from coordlib.api.activities import HUNG_MS, Activities, Activity, ActivityKind
 from coordlib.api.base import AsyncBlock, Node, ensure_running
+from coordlib.api.block_exit import wait_while_gen
 from coordlib.api.consumers.hung_calls import HungCallDetector
 from coordlib.api.consumers.stuck import StuckConsumers
 from coordlib.api.consumers.worker import Worker
 from coordlib.api.context.independence import IndependentBlock
+from coordlib.api.locks.holds import context_holds
 from coordlib.api.routing import root_of
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.subscriptions import BatchSubscription
@@ -143,6 +146,14 @@ class Runner:
             return None
         worker, has_ended = self._monitored
         return None if has_ended.is_set() else worker.subscription
+
+    @property
+    def _is_working(self) -> bool:
+        """True until the latest worker has left its last round. Its thread, if any, can outlast its task."""
+        if self._monitored is None:
+            return False
+        _worker, has_ended = self._monitored
+        return not has_ended.is_set()
 
     def _has_backlog(self) -> bool:
         """Return True if some of the cluster's events have not been processed yet. `coordlib.testing` asks this."""
@@ -301,7 +312,8 @@ class ThreadRunner(Runner):
         """
         Stop the worker, and wait for its background thread to finish the events in progress.
 
-        This does not wait for a hung handler, which the `error` property reports as a TimeoutError.
+        This does not wait for a hung handler, which the `error` property reports as a TimeoutError, unless the caller
+        holds a lock or leads an election. The handler would otherwise run beside the next holder.
         """
         self._is_closed = True
         thread = self._thread
@@ -313,8 +325,10 @@ class ThreadRunner(Runner):
             return
         if not may_wait():  # called by the garbage collector, on a thread that coordlib needs to serve the worker
             return
-        while thread.is_alive() and self._hung_calls.error is None:
+        while thread.is_alive() and self._hung_calls.error is None and not sys.is_finalizing():
             thread.join(CHECK_SECONDS)
+        if context_holds():
+            run(self._node, wait_while_gen(thread.is_alive))
 
     def __enter__(self) -> Self:
         self.start()
@@ -370,12 +384,21 @@ class TaskRunner(Runner, AsyncBlock):
         is closed, once its work in progress has finished.
         """
         _worker, task = self._ensure_worker()
-        await task
+        try:
+            await task
+        except asyncio.CancelledError:
+            await self._wait_under_lock(task)
+            raise
         # The node's own method for running operations would raise if the cluster object is closed, so bypass it.
         await arun(self._node, self._wait_for_cluster_shutdown_gen())
 
     async def close(self) -> None:
-        """Stop the worker, and wait for it to finish the events in progress. Cancel its task if a handler hangs."""
+        """
+        Stop the worker, and wait for it to finish the events in progress. Cancel its task if a handler hangs.
+
+        If the caller holds a lock or leads an election, this then waits until the handler has really ended, even if the
+        caller is cancelled. The handler would otherwise run beside the next holder.
+        """
         if self._worker_and_task is None:
             return
         worker, task = self._worker_and_task
@@ -388,8 +411,14 @@ class TaskRunner(Runner, AsyncBlock):
                 await asyncio.wait([task], timeout=CHECK_SECONDS)
         finally:
             task.cancel()  # the task is still running if a handler hangs, or if this call was itself cancelled
+            await self._wait_under_lock(task)
         if task.done() and not task.cancelled():
             task.result()  # raises the task's exception, if any
+
+    async def _wait_under_lock(self, task: asyncio.Task[None]) -> None:
+        """If the caller holds a lock, wait until neither the cancelled `task` nor its thread is running a handler."""
+        if context_holds():
+            await arun(self._node, wait_while_gen(lambda: not task.done() or self._is_working))
 
     async def __aenter__(self) -> Self:
         await self.start()

@@ -16,7 +16,7 @@ import logging
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable
-from contextvars import Context
+from contextvars import Context, copy_context
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
@@ -151,7 +151,7 @@ class Republisher:
         """Publish the messages of `batch` in order. Stop at an outage, and return its error."""
         for message in self._unpublished(batch):
             try:
-                message.publish()
+                copy_context().run(message.publish)  # see `operations.isolation`
             except BaseException as error:  # even SystemExit must not end the thread
                 if is_outage(error):
                     return error

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Coroutine
+from contextvars import copy_context
 from functools import partial
 from typing import Any, Final, Literal, NoReturn, Protocol
 
@@ -252,7 +253,7 @@ class _CallbackThread:
 def _call(callback: GrantCallback, grant: Grant) -> None:
     try:
         with like_a_request():  # lets a framework such as Django clean up this thread's database connections
-            result = callback(grant)
+            result = copy_context().run(callback, grant)  # see `operations.isolation`
         if isinstance(result, Coroutine):
             result.close()
             raise FlavourError("it returned a coroutine, which was not run because callbacks run on a thread")

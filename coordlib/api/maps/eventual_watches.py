@@ -66,6 +66,8 @@ class _ReplicaWatchBase(WatchBase[K, V]):
         self._has_start = True  # there is no starting revision to fetch
         self._is_closed = False
         self._span = span
+        # The states of the keys that were live before a fork or a restart, until the map has been downloaded again.
+        self._earlier_states: dict[bytes, bytes] = {}
         if has_callback:
             self._attach_for_callback()
         else:
@@ -108,11 +110,30 @@ class _ReplicaWatchBase(WatchBase[K, V]):
         Resume delivering changes to the callback.
 
         After a fork or a restart, the local replica is loaded from scratch, so the callback receives every key again.
+        It then receives the removal of each key that only the previous replica had.
         """
         replica = self._node.driver.replica
         if replica is not self._replica:
+            self._remember_live_keys()
             self._attach(replica, replica.open(self._name, self._loader.resolve))
         super()._resume()
+
+    def _remember_live_keys(self) -> None:
+        """Add the keys that the callback may believe to exist to `_earlier_states`."""
+        # This does not take the replica's lock, which may never be released in a forked child.
+        states = {key: state for key, (state, _) in self._contents.entries.copy().items()}
+        states.update(self._watcher.pending)  # the callback has not received these changes
+        states.update(self._watcher.ready)
+        is_live = self._contents.strategy.is_live
+        self._earlier_states |= {key: state for key, state in states.items() if state and is_live(state)}
+
+    def _report_lost_keys(self) -> None:
+        """Report the removal of the earlier keys that the downloaded map lacks."""
+        with self._replica.lock:
+            for key, state in self._earlier_states.items():
+                if self._contents.live(key) is None:
+                    self._watcher.changed(key, state)  # which ignores keys outside the watched range
+            self._earlier_states = {}
 
     @property
     def revision(self) -> Revision:
@@ -137,10 +158,10 @@ class _ReplicaWatchBase(WatchBase[K, V]):
         return self._watcher.ready
 
     def _has_unfetched_changes(self) -> bool:
-        return bool(self._watcher.pending)
+        return bool(self._watcher.pending or self._earlier_states)
 
-    def _track_reported_key(self, change: Change[K, V]) -> None:
-        """Do nothing, because watches of eventual maps never reload and need not track the keys they reported."""
+    def _new_known_keys(self) -> None:
+        """Return None, because the replica already has the keys."""
 
     def _wait_gen(self) -> OpGen[None]:
         """Wait until `watcher.ready` has a change, or the iteration has ended."""
@@ -162,6 +183,8 @@ class _ReplicaWatchBase(WatchBase[K, V]):
                 raise ForkedError(
                     "this watch was started before a fork or a restart and no longer receives changes: start a new one"
                 )
+            if self._earlier_states and self._contents.is_loaded:
+                self._report_lost_keys()
             # A `Join` step sends nothing. It passes itself to its callback, and waits until it is given a reply. At its
             # deadline it raises NoQuorum, which here only means that nothing has changed yet.
             with suppress(NoQuorum):

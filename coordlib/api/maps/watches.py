@@ -7,7 +7,8 @@ A watch *begins* once it has its start, a revision that the cluster has confirme
 * It iterates over the watch, and handles any errors itself.
 * It passes a callback, which the watch calls from its own thread or task. There is no caller to receive an error, so
   such a watch waits for the end of an outage, and *reloads* if it may have missed changes. A reload reads the watched
-  keys, and reports each of them to the callback as if it had just been written.
+  keys, and reports each of them to the callback as if it had just been written. It also reports the removal of each of
+  the `known_keys` that no longer exists.
 
 During an outage, `watch()` may return before a watch with a callback has begun. The watch would then miss the writes
 that are made before it does begin, so it starts with an *initial reload*.
@@ -16,23 +17,25 @@ that are made before it does begin, so it starts with an *initial reload*.
 from __future__ import annotations
 
 import logging
-import sys
 import threading
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import suppress
 from contextvars import Context
 from datetime import UTC, datetime
 from functools import partial
 from inspect import isawaitable, iscoroutinefunction
 from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 
-from coordlib.api.activities import HUNG_MS, POLL_SECONDS, Activity, ActivityKind
+from coordlib.api.activities import HUNG_MS, Activity, ActivityKind
 from coordlib.api.base import ABSENT, Absent, Node, Revision, ask_gen, encode_name, ensure_running
+from coordlib.api.block_exit import wait_while_gen
 from coordlib.api.buffer.paging import scan_gen
-from coordlib.api.encoding.codec import Span, decode_key, encode_key
+from coordlib.api.encoding.codec import Span, decode_key
 from coordlib.api.feeds.feed import RETRY_SECONDS
 from coordlib.api.feeds.iterators import AsyncFeedIterator, FeedIterator, FeedIteratorBase
-from coordlib.api.maps.changes import MapFeed, changes_query, check_callable, revision_gen, single_key_span
+from coordlib.api.locks.holds import context_holds
+from coordlib.api.maps.changes import MapFeed, changes_query, check_callable, revision_gen
+from coordlib.api.maps.known_keys import KnownKeys
 from coordlib.api.owners import Owner, has_finished, runs_in_parallel
 from coordlib.errors import (
     ClusterClosed,
@@ -51,7 +54,8 @@ from coordlib.machine.map_replies import ChangeRow
 from coordlib.machine.maps import VALUE_AT
 from coordlib.machine.transactions import Transactions
 from coordlib.operations.aio import asyncio, running_loop
-from coordlib.operations.request import FOREVER_MS, Do, OpGen, Pause, run
+from coordlib.operations.isolation import in_own_context
+from coordlib.operations.request import FOREVER_MS, OpGen, Pause, run
 from coordlib.operations.special_requests import OrderedQuery
 from coordlib.operations.tasks import arun
 from coordlib.system.threads import DaemonThread, may_wait
@@ -153,7 +157,7 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     # The remaining attributes are only for watches with a callback.
     _on_change: Callable[[Change[K, V]], object]
     _on_reload: Callable[[], object] | None = None
-    _reported_keys: set[K]  # the keys that exist as far as the callback knows, so that a reload can report removals
+    _known_keys: KnownKeys | None = None  # None for an eventual map too
     # The time at which the application stops waiting for the watch to begin. A later beginning needs an initial reload.
     _begin_by_ms = FOREVER_MS
     _needs_initial_reload = False
@@ -180,6 +184,8 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         self._node.background.pop(self, None)
         self._overdue_watches.discard(self)
         super().close()
+        if self._known_keys is not None:
+            self._known_keys.stop_listing()
 
     @property
     def revision(self) -> Revision:
@@ -239,10 +245,46 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         if self._has_start:
             return
         if not self._overdue_watches:
-            self._begin_by_ms = self._node.clock() + min(self._node.request_timeout_ms, START_WAIT_MS_MAX)
+            self._begin_by_ms = self._start_deadline_ms()
             with suppress(NoQuorum, Overloaded):
                 yield from self._fetch_start_gen(self._begin_by_ms)
         self._stop_waiting_for_start()
+
+    def _start_deadline_ms(self) -> int:
+        return self._node.clock() + min(self._node.request_timeout_ms, START_WAIT_MS_MAX)
+
+    def _wait_briefly_for_keys_gen(self, deadline_ms: int) -> OpGen[None]:
+        """
+        Make the application wait a limited time for the listing of the known keys, if the watch has begun.
+
+        Raises:
+            RevisionCompacted: The keys at `since` cannot be listed, and there is no `on_reload` to make up for that.
+        """
+        known_keys = self._known_keys
+        if known_keys is None or not self._has_start:
+            return
+        with suppress(NoQuorum, Overloaded):  # the callbacks' thread or task tries again
+            yield from known_keys.wait_gen(deadline_ms)
+        if known_keys.compacted is not None and self._on_reload is None:
+            known_keys.compacted.add_note(
+                f"The watch of map {self._name!r} could not report which keys have been removed since then. Read the "
+                "map and watch from its current revision, or pass an on_reload= that discards what you have read."
+            )
+            raise known_keys.compacted
+
+    def _wait_for_keys_gen(self) -> OpGen[None]:
+        """Make the callbacks' thread or task wait until the known keys are listed, or the watch is closed."""
+        known_keys = self._known_keys
+        while known_keys is not None and not known_keys.is_listed and not self._is_closed:
+            try:
+                yield from known_keys.wait_gen(self._node.clock() + CLOSE_CHECK_MS)
+            except NoQuorum, Overloaded:
+                known_keys.start_listing()
+                raise
+
+    def _start_listing(self) -> None:
+        if self._known_keys is not None:
+            self._known_keys.start_listing()
 
     def _stop_waiting_for_start(self) -> None:
         """If the watch has not begun, mark it as overdue, or close it and raise NoQuorum if a setting seems wrong."""
@@ -315,7 +357,10 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         self._has_callback = True
         self._on_change = on_change
         self._on_reload = on_reload
-        self._reported_keys = set()
+        self._known_keys = self._new_known_keys()
+
+    def _new_known_keys(self) -> KnownKeys | None:
+        return KnownKeys(self._node, self._feed.name, self._feed.span, self._requested_since)
 
     def _check_callback(self, function: object, name: str) -> None:
         check_callable(function, name)
@@ -330,6 +375,7 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
             try:
                 if not self._has_start:
                     yield from self._poll_for_start_gen()
+                yield from self._wait_for_keys_gen()
                 if has_missed_changes:
                     yield from self._reload_at_present_gen()
                     has_missed_changes = False
@@ -364,10 +410,10 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
             if self._is_closed:
                 return
             if self._change_in_callback is None:
+                if self._known_keys is not None:
+                    self._known_keys.apply(ChangeRow(*self._found[0]))
                 self._change_in_callback = self._take()
-            change = self._change_in_callback
-            self._track_reported_key(change)
-            yield from self._call_and_log_errors_gen(partial(self._on_change, change))
+            yield from self._call_and_log_errors_gen(partial(self._on_change, self._change_in_callback))
             self._change_in_callback = None
 
     def _new_callback_activity(self) -> _CallbackActivity:
@@ -379,38 +425,35 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         self._latest_callback = _CallbackActivity(self._node, self._name)
         return self._latest_callback
 
-    def _leave_block_gen(self, wait_ms: int) -> OpGen[None]:
+    def _leave_block_gen(self, *, can_wait: bool) -> OpGen[None]:
         """Close the watch, and wait for a running callback, which an enclosing lock or election may be protecting."""
         self.close()
         callback = self._latest_callback
-        if callback is None or callback.encloses_caller:
+        if callback is None or callback.encloses_caller or not callback.is_unfinished:
             return
-        deadline_ms = self._node.clock() + wait_ms
-        cancellation = None
-        while callback.is_unfinished and self._node.clock() < deadline_ms:
-            try:
-                yield Pause(POLL_SECONDS)
-            except BaseException as error:
-                if not (self.needs_loop and isinstance(error, asyncio.CancelledError)):
-                    raise
-                cancellation = error  # put off until the callback has returned, as by a `TaskGroup`
-        if callback.is_unfinished:
-            why = f"it has waited for {wait_ms / 1000:g} s" if wait_ms else "it must not block this thread's event loop"
-            self._warn("watch.unfinished", "its block has ended while the callback is still running", why)
-        if cancellation is not None:
-            raise cancellation
+        warn_at_ms = self._node.clock() + HUNG_MS
 
-    def _track_reported_key(self, change: Change[K, V]) -> None:
-        if change.value is ABSENT:
-            self._reported_keys.discard(change.key)
-        else:
-            self._reported_keys.add(change.key)
+        def is_running() -> bool:
+            nonlocal warn_at_ms
+            if self._node.clock() >= warn_at_ms:
+                warn_at_ms = FOREVER_MS
+                why = f"it has waited for {HUNG_MS / 1000:g} s, and continues to wait"
+                self._warn("watch.unfinished", "its block cannot end, because the callback is still running", why)
+            return callback.is_unfinished
+
+        try:
+            if can_wait:
+                yield from wait_while_gen(is_running)
+        finally:
+            if callback.is_unfinished:
+                why = "the wait was interrupted" if can_wait else "it must not block this thread"
+                self._warn("watch.unfinished", "its block has ended while the callback is still running", why)
 
     def _call_and_log_errors_gen(self, callback: Callable[[], object]) -> OpGen[None]:
         """Run an application callback, logging any error so that it does not stop the watch."""
         try:
             with like_a_request():
-                yield Do(callback, partial(_call_in_task, callback))
+                yield in_own_context(callback, partial(_call_in_task, callback))
         except GeneratorExit:
             raise
         except BaseException as error:
@@ -424,13 +467,13 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     def _reload_at_start_gen(self) -> OpGen[None]:
         start = self._feed.since
         _, keys_and_values = yield from self._scan_gen(revision=start)
-        yield from self._report_reload_gen(start, keys_and_values)
+        yield from self._report_reload_gen(start, keys_and_values, is_initial=True)
 
     def _reload_at_present_gen(self) -> OpGen[None]:
         present = yield from revision_gen(self._node)
         last_change, keys_and_values = yield from self._scan_gen(revision=None)
         # If the map has changed since `present` was read, the scan includes that, so the feed must not repeat it.
-        yield from self._report_reload_gen(max(present, last_change), keys_and_values)
+        yield from self._report_reload_gen(max(present, last_change), keys_and_values, is_initial=False)
 
     def _scan_gen(self, revision: int | None) -> OpGen[tuple[int, list[bytes]]]:
         """
@@ -441,9 +484,16 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         ask = partial(ask_gen, self._node, RequestKind.QUERY)
         return scan_gen(ask, self._feed.name, self._feed.span, limit=None, keys_only=False, revision=revision)
 
-    def _report_reload_gen(self, revision: int, keys_and_values: list[bytes]) -> OpGen[None]:
+    def _report_reload_gen(self, revision: int, keys_and_values: list[bytes], *, is_initial: bool) -> OpGen[None]:
         """Call `on_reload`, queue the changes that report a scan, and make the feed continue after `revision`."""
-        rows = self._rows_of_reload(revision, keys_and_values)
+        known_keys = self._known_keys
+        assert known_keys is not None
+        if known_keys.compacted is not None and self._on_reload is None:
+            text = "since= was beyond the history, so the removal of keys that existed then cannot be reported"
+            self._warn("watch.reloaded", text, known_keys.compacted)
+        # The listing may be newer than the start, so an initial reload would report keys as removed before they exist.
+        may_be_removed = [] if is_initial and not known_keys.is_single_key else known_keys.sorted()
+        rows = self._rows_of_reload(revision, keys_and_values, may_be_removed)
         if self._on_reload is not None and not self._is_closed:
             with self._new_callback_activity():
                 if not self._is_closed:
@@ -452,16 +502,8 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         self._feed.move_to(revision, rows)
         self._needs_initial_reload = False
 
-    def _rows_of_reload(self, revision: int, keys_and_values: list[bytes]) -> list[ChangeRow]:
-        """
-        Return a write for each item of a scan, and a removal for each known key that the scan lacks.
-
-        The known keys are those that were reported to the callback. A watch of a single key always knows that key, so
-        it reports either its value or its removal.
-        """
-        start, _ = self._feed.span
-        is_single_key = self._feed.span == single_key_span(start)
-        known_keys = [start] if is_single_key else sorted(map(encode_key, self._reported_keys))
+    def _rows_of_reload(self, revision: int, keys_and_values: list[bytes], known_keys: list[bytes]) -> list[ChangeRow]:
+        """Return a write for each item of a scan, and a removal for each of `known_keys` that the scan lacks."""
         records: dict[bytes, bytes | None] = dict.fromkeys(known_keys)  # None means that the key was removed
         for key, value in zip(keys_and_values[::2], keys_and_values[1::2], strict=True):
             records[key] = bytes(VALUE_AT) + value  # a record with a header of zeros, which a watch never reads
@@ -516,12 +558,6 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         log.warning("watch of map %r: %s (%s)", self._name, text, why, extra={"event": event, "map": self._name})
 
 
-def _anyio_shield() -> AbstractContextManager[object]:
-    """Return a block that anyio does not cancel. It would otherwise do so in every turn of the event loop."""
-    cancel_scope = getattr(sys.modules.get("anyio"), "CancelScope", None)
-    return nullcontext() if cancel_scope is None else cancel_scope(shield=True)
-
-
 async def _call_in_task(callback: Callable[[], object]) -> None:
     """Call a plain or async callback. Raise CancelledError only if the watch's own task is being cancelled."""
     try:
@@ -559,8 +595,9 @@ class Watch(WatchBase[K, V], FeedIterator[Change[K, V]]):
     with `start()`.
 
     Leaving the `with` block closes the watch and waits for a running callback, so that the callback stays inside an
-    enclosing lock or election. If the callback is still running after 10 seconds, a warning is logged and the caller
-    continues. The same happens at once in an event loop, which must not be blocked. `close()` never waits.
+    enclosing lock or election. The wait has no limit, but logs a warning after 10 seconds, and Ctrl-C interrupts it.
+    `close()` never waits. Nor does a `with` block in a coroutine, which must not block its event loop. Entering such a
+    block under a lock or an election therefore raises FlavourError.
     """
 
     needs_loop = False
@@ -578,17 +615,34 @@ class Watch(WatchBase[K, V], FeedIterator[Change[K, V]]):
         if on_change is None:
             self._node.run(self._fetch_start_gen())
         else:
-            self._node.run(self._wait_briefly_for_start_gen())
+            deadline_ms = self._start_deadline_ms()
+            try:
+                self._node.run(self._wait_briefly_for_start_gen())
+                self._start_listing()
+                self._node.run(self._wait_briefly_for_keys_gen(deadline_ms))
+            except BaseException:
+                self.close()
+                raise
             self._register_as_background_work()
             self._resume()
         return self
 
+    def __enter__(self) -> Self:
+        if self._has_callback and running_loop() is not None and (holds := context_holds()):
+            self.close()
+            raise FlavourError(
+                f"the watch of map {self._name!r} was closed, because its callback could outlive the lock "
+                f"{holds[-1].acquisition.spec.name!r}: a plain `with` in a coroutine cannot wait for it. Use an "
+                "AsyncCluster and `async with`, or run both blocks on a thread"
+            )
+        return self
+
     def __exit__(self, *_: object) -> None:
-        may_block = may_wait() and running_loop() is None
-        run(self._node, self._leave_block_gen(HUNG_MS if may_block else 0))
+        run(self._node, self._leave_block_gen(can_wait=may_wait() and running_loop() is None))
 
     def _resume(self) -> None:
         self._fetch_start_in_background()
+        self._start_listing()
         previous_runner = self._thread
 
         def work() -> None:
@@ -612,8 +666,8 @@ class AsyncWatch(WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
     with `async with` before asking that process to write.
 
     With `on_change=`, `async with` waits as `Map.watch` does. Without `async with`, such a watch reports every current
-    key first if the reply takes more than a second. Leaving the block waits up to 10 seconds for a running callback,
-    even if the task is cancelled, and never cancels the callback.
+    key first if the reply takes more than a second, and only logs that `since` is beyond the history. Leaving the block
+    waits for a running callback, even if the task is cancelled, and never cancels the callback.
     """
 
     needs_loop = True
@@ -641,14 +695,19 @@ class AsyncWatch(WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
 
     async def __aenter__(self) -> Self:
         if self._has_callback:
-            await self._node.arun(self._wait_briefly_for_start_gen())
+            deadline_ms = self._start_deadline_ms()
+            try:
+                await self._node.arun(self._wait_briefly_for_start_gen())
+                await self._node.arun(self._wait_briefly_for_keys_gen(deadline_ms))
+            except BaseException:
+                await self.__aexit__()
+                raise
         else:
             await self._node.arun(self._fetch_start_gen())
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        with _anyio_shield():
-            await arun(self._node, self._leave_block_gen(HUNG_MS))
+        await arun(self._node, self._leave_block_gen(can_wait=True))
 
     @property
     def _was_cancelled(self) -> bool:
@@ -658,6 +717,7 @@ class AsyncWatch(WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
         previous_runner = self._task
         loop = asyncio.get_running_loop()
         self._fetch_start_in_background()
+        self._start_listing()
 
         async def work() -> None:
             if previous_runner is not None and previous_runner.get_loop() is loop:

@@ -29,6 +29,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from contextvars import copy_context
 from functools import partial
 from typing import Any, Final, cast
 
@@ -255,7 +256,7 @@ class Host:
             if hosted is not None and hosted.runs_in_loop(call.operation):
                 activity.loop = self._node.loop  # so that `close` knows that the call needs this loop to keep running
             with like_a_request():  # lets frameworks such as Django manage their connections as they do for a view
-                body = self._execute(inbound, call)
+                body = copy_context().run(self._execute, inbound, call)  # see `operations.isolation`
         except CoordError as error:
             # The error is about our own cluster object. It is not sent, because the caller would take an error such as
             # ClusterClosed to be about its own. UNKNOWN tells the caller that the call may or may not have run.

@@ -5,6 +5,9 @@ Django only does that between requests, so the thread of a consumer or a watch w
 Some callbacks are not retried, so a connection is checked before the callback first uses it. The check runs on the
 thread of the statement, which for a coroutine is that of `sync_to_async`.
 
+Django keeps the clients of its caches in a context variable, and each callback has its own context. So that a thread
+or task does not reconnect to Redis for each callback, it takes over the clients that a callback has created.
+
 This applies whether or not a database is registered, so it relies on none of Django's private attributes.
 """
 
@@ -46,6 +49,33 @@ def _wrap_ensure_connection(ensure_connection: Function) -> Function:
         return connect()
 
     return ensure_usable
+
+
+@PATCHES.wrapper(
+    "django.core.cache",
+    "CacheHandler.create_connection",
+    reason="Keeps the connection to a cache from one handler or other callback to the next.",
+    is_essential=False,
+)
+def _wrap_create_cache(create_connection: Function) -> Function:
+    def create_and_keep(caches: Any, alias: str) -> Any:
+        cache = create_connection(caches, alias)
+        _keep_after_callback(caches, alias, cache)
+        return cache
+
+    return create_and_keep
+
+
+def _keep_after_callback(caches: Any, alias: str, cache: object) -> None:
+    """If the caller is a callback, pass `cache` on to the context from which its own was copied."""
+
+    def keep() -> None:
+        caches[alias] = cache
+        _keep_after_callback(caches, alias, cache)  # that context may belong to an enclosing callback
+
+    cleanups = callback_cleanups.get()
+    if cleanups is not None:
+        cleanups[caches, alias] = keep
 
 
 def check_at_first_use(wrapper: Any) -> None:

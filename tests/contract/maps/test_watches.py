@@ -151,9 +151,9 @@ def test_callbacks_run_in_order_and_continue_after_an_exception(
 
 
 @pytest.mark.parametrize("consistency", ["linearizable", "eventual"])
-@pytest.mark.parametrize(("seconds", "expected"), [(4, ["callback", "block"]), (30, ["block", "callback"])])
-def test_leaving_the_block_waits_a_limited_time_for_the_running_callback(
-    consistency: Any, seconds: int, expected: list[str], caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("seconds", [4, 300])
+def test_leaving_the_block_waits_for_the_running_callback(
+    consistency: Any, seconds: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     ended = []
 
@@ -171,8 +171,8 @@ def test_leaving_the_block_waits_a_limited_time_for_the_running_callback(
         time.sleep(60)
 
     run_simulated(main)
-    assert ended == expected
-    assert ("the callback is still running" in caplog.text) == (seconds == 30)
+    assert ended == ["callback", "block"]
+    assert caplog.text.count("the callback is still running") == (seconds > 10)
 
 
 @pytest.mark.parametrize("consistency", ["linearizable", "eventual"])
@@ -186,7 +186,7 @@ def test_a_cancelled_task_lets_the_callback_finish_before_it_leaves_the_block(
         async def on_change(change: object) -> None:
             for _ in range(cancellations):
                 watching.cancel()
-                await asyncio.sleep(1)
+                await asyncio.sleep(20)
             ended.append("callback")
 
         async def watch() -> None:
@@ -272,6 +272,37 @@ def test_a_watch_ends_without_waiting_for_its_callback(way: str, caplog: pytest.
             asyncio.run(leave_in_loop())
         else:
             in_child(leave)
+
+
+def test_a_plain_block_in_a_coroutine_is_refused_under_a_lock() -> None:
+    async def main() -> None:
+        with coordlib.local() as cluster:
+            async with cluster.lock("export"):
+                watch = cluster.map("m").watch(on_change=print)
+                with pytest.raises(coordlib.UsageError, match="outlive the lock 'export'"), watch:
+                    pass
+                assert list(watch) == []  # it has been closed
+                with cluster.map("m").watch():  # a watch without a callback has nothing to wait for
+                    pass
+
+    asyncio.run(main())
+
+
+def test_an_interrupt_ends_the_wait_for_a_callback(caplog: pytest.LogCaptureFixture) -> None:
+    has_begun, may_finish = threading.Event(), threading.Event()
+
+    def on_change(change: object) -> None:
+        has_begun.set()
+        may_finish.wait()
+
+    with coordlib.local() as cluster, ExitStack() as stack:
+        stack.callback(may_finish.set)
+        watch = cluster.map("m").watch(on_change=on_change)
+        cluster.map("m")["a"] = 1
+        assert has_begun.wait(60)
+        with pytest.raises(KeyboardInterrupt), patch("time.sleep", side_effect=KeyboardInterrupt), watch:
+            pass
+    assert "the wait was interrupted" in caplog.text
 
 
 def test_a_watch_that_falls_too_far_behind_reports_where_to_resume(cluster: coordlib.Cluster) -> None:

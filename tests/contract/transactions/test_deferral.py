@@ -118,6 +118,23 @@ def given_up(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage().split()[0] for record in caplog.records if record.levelname == "ERROR"]
 
 
+def test_a_retried_message_does_not_see_the_variables_that_another_one_has_set() -> None:
+    def publish() -> None:
+        if not is_up.is_set():
+            raise ConnectionRefusedError
+        seen.append(tenant.get())
+        tenant.set("acme")
+
+    is_up, seen = threading.Event(), list[str]()
+    with coordlib.local() as cluster:
+        with cluster.transaction():
+            defer("first", publish, library="celery")
+            defer("second", publish, library="celery")
+        is_up.set()
+        until(lambda: len(seen) == 2)
+    assert seen == ["public", "public"]
+
+
 def test_messages_are_retried_in_order_with_their_variables_and_delay_no_other_library(
     cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
