@@ -622,9 +622,8 @@ class ValueUnreadable(CoordError):
     A stored value does not match the `value_type` or the codec of its map.
 
     `map` and `key` identify the entry, and `value` is the stored value without type conversion. A read that raises this
-    error has changed nothing. `pop()`, `popitem()` and `setdefault()` have taken effect, and only their result could
-    not be converted. A write raises it, and writes nothing, if it would erase stored fields that this version of the
-    value's class does not define.
+    error has changed nothing, and `pop()` and `popitem()` leave the value in the map. A write raises it, and writes
+    nothing, if it would erase stored fields that this version of the value's class does not define.
 
     A service call raises it if the result does not match the caller's annotation. In that case the call has been
     executed.

@@ -15,8 +15,9 @@ from typing import Final, NamedTuple
 
 from coordlib.machine.commands import COMMANDS, CONDITIONS, WRITES, Part, decode_command
 from coordlib.machine.limits import Limits
+from coordlib.machine.maps import Maps
 
-__all__ = ["Feature", "known_features", "needed_features"]
+__all__ = ["UNKNOWN_TO_0_7", "Feature", "known_features", "needed_features"]
 
 # The values of `Feature.sort`. Members send them to each other, so they must not change. A member's profile
 # also uses 3, for its memory limit, and 4, for what it supports outside the log.
@@ -30,6 +31,12 @@ class Feature(NamedTuple):
 
     sort: int  # which sort of feature this is: `_COMMAND`, `_CONDITION` or `_WRITE`
     number: int  # unique only among the features of the same sort
+
+
+UNKNOWN_TO_0_7: Final = frozenset(
+    [Feature(_COMMAND, Maps.compare_and_change.number), Feature(_WRITE, Maps.change_key.number)]
+)
+"""The features that clients use in ordinary calls, although a member of 0.7.0 would stop at them."""
 
 
 def known_features() -> frozenset[Feature]:

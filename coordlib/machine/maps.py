@@ -22,7 +22,7 @@ from itertools import islice
 from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
 from coordlib.cbor import MALFORMED, encode, read
-from coordlib.errors import KeyExists, QuotaExceeded, RevisionCompacted, UsageError, invariant
+from coordlib.errors import ConditionFailed, KeyExists, QuotaExceeded, RevisionCompacted, UsageError, invariant
 from coordlib.machine.commands import INT_RANGE, Int, KeyRole, Name, Topics, Uint, command, condition, query, write
 from coordlib.machine.cursor import MapCursors
 from coordlib.machine.expiry import EXPIRY_BYTES, ExpiryEntry, ExpiryIndex
@@ -188,11 +188,25 @@ class Maps(Kind):
 
         Reply with whether the value matched, the actual value if it did not, and the revision.
         """
-        record = self._record(name, key)
-        current = None if record is None else record[VALUE_AT:]
+        current = self._value(name, key)
         if current != expected:
             return False, current, self.context.index
         (revision,) = self._check_and_change({name: {key: _with_ttl(new, ttl_ms)}})
+        return True, None, revision
+
+    @command(46, KeyRole.CLIENT)
+    def compare_and_change(self, name: Name, key: Key, expected: Value, new: Value) -> tuple[bool, bytes | None, int]:
+        """
+        Set `key` to `new` and reply as `compare_and_set` does, but never remove an expiry.
+
+        Raises:
+            ConditionFailed: The key has the expected value, and an expiry. The detail `expiring_in` names the map.
+        """
+        current = self._value(name, key)
+        if current != expected:
+            return False, current, self.context.index
+        self._require_no_expiry(name, key)
+        (revision,) = self._check_and_change({name: {key: new}})
         return True, None, revision
 
     @command(43, KeyRole.CLIENT)
@@ -299,12 +313,11 @@ class Maps(Kind):
         self.context.check_room(self.growth({name: values}))
 
     @compare_and_set.before_append
+    @compare_and_change.before_append
     def _check_compare_and_set(
-        self, name: bytes, key: bytes, expected: bytes | None, new: bytes | None, ttl_ms: int | None
+        self, name: bytes, key: bytes, expected: bytes | None, new: bytes | None, ttl_ms: int | None = None
     ) -> None:
-        record = self._record(name, key)
-        current = None if record is None else record[VALUE_AT:]
-        if new is not None and current == expected:
+        if new is not None and self._value(name, key) == expected:
             self._check_put(name, key, new, ttl_ms)
 
     @put_expiring.before_append
@@ -369,9 +382,7 @@ class Maps(Kind):
     @condition(2)
     def key_equals(self, name: Name, key: Key, value: Value | None) -> bool:
         """Return True if the key has the given value. A value of None matches an absent key."""
-        record = self._record(name, key)
-        current = None if record is None else record[VALUE_AT:]
-        return current == value
+        return self._value(name, key) == value
 
     @write(0)
     def put_key(
@@ -389,6 +400,17 @@ class Maps(Kind):
         The ttl starts at the commit, and `keeps_expiry` preserves an existing expiry.
         """
         changes.setdefault(name, {})[key] = _ValueWithExpiry(value, ttl_ms, keeps_expiry=keeps_expiry)
+
+    @write(5)
+    def change_key(self, changes: dict[bytes, dict[bytes, Any]], name: Name, key: Key, value: Value) -> None:
+        """
+        Set a key within a batch, but never remove an expiry.
+
+        Raises:
+            ConditionFailed: The key has an expiry, as in `compare_and_change`. The batch changes nothing.
+        """
+        self._require_no_expiry(name, key)
+        changes.setdefault(name, {})[key] = value
 
     @write(1)
     def delete_key(self, changes: dict[bytes, dict[bytes, Any]], name: Name, key: Key) -> None:
@@ -582,6 +604,13 @@ class Maps(Kind):
             return None
         return expiry
 
+    def _has_expiry(self, name: bytes, key: bytes) -> bool:
+        return len(self.expiries) > 0 and self._current_expiry(name, key) is not None
+
+    def _require_no_expiry(self, name: bytes, key: bytes) -> None:
+        if self._has_expiry(name, key):
+            raise ConditionFailed("the key has an expiry", expiring_in=name)
+
     def _new_expiry(self, name: bytes, key: bytes, new: _ValueWithExpiry) -> ExpiryEntry | None:
         """Return the expiry that `key` will have once `new` is written, or None if the key will be permanent."""
         deadline_ms = _NO_DEADLINE if new.ttl_ms is None else self.context.now_ms + new.ttl_ms
@@ -619,11 +648,30 @@ class Maps(Kind):
         self, name: Name, keys: Annotated[Sequence[Key], "update_pairs_max"]
     ) -> tuple[list[tuple[bytes | None, int]], int]:
         """Reply like `get_many`, but with [value, mod revision] rows, and then with the map's revision."""
-        rows: list[tuple[bytes | None, int]] = [
+        return self._versioned_rows(name, keys), self.revisions.get(name, 0)
+
+    @query(14, KeyRole.READ_ONLY)
+    def get_many_for_update(
+        self, name: Name, keys: Annotated[Sequence[Key], "update_pairs_max"]
+    ) -> tuple[list[tuple[bytes | None, int]], int, list[bool]]:
+        """Reply like `get_many_versioned`, and then with whether each key in the rows has an expiry."""
+        rows = self._versioned_rows(name, keys)
+        return rows, self.revisions.get(name, 0), [self._has_expiry(name, key) for key in keys[: len(rows)]]
+
+    @query(15, KeyRole.READ_ONLY)
+    def lifetimes(self, name: Name, keys: Annotated[Sequence[Key], "update_pairs_max"]) -> tuple[list[bool], bool]:
+        """
+        Reply with whether each key has an expiry, and whether `compare_and_change` and `change_key` may be sent.
+
+        They may once the log has a `Locks.continue_tokens`, which shows that no member runs 0.7.0.
+        """
+        return [self._has_expiry(name, key) for key in keys], self.context.has_continued_tokens()
+
+    def _versioned_rows(self, name: bytes, keys: Sequence[bytes]) -> list[tuple[bytes | None, int]]:
+        return [
             (None, 0) if record is None else (record[VALUE_AT:], _header_of(record)[_MOD_REVISION])
             for record in self._records_for_page(name, keys)
         ]
-        return rows, self.revisions.get(name, 0)
 
     def _records_for_page(self, name: bytes, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the records of as many of the first `keys` as fit in a page."""
@@ -695,6 +743,10 @@ class Maps(Kind):
     def _record(self, name: bytes, key: bytes) -> bytes | None:
         table = self.maps.get(name)
         return None if table is None else table.get(key)
+
+    def _value(self, name: bytes, key: bytes) -> bytes | None:
+        record = self._record(name, key)
+        return None if record is None else record[VALUE_AT:]
 
     # --- queries that use cursors -------------------------------------------------------------------------
 

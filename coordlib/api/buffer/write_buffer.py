@@ -28,22 +28,22 @@ from __future__ import annotations
 
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final
 
 from coordlib.api.base import Node, ask_gen
 from coordlib.api.buffer import paging
+from coordlib.api.buffer.lifetimes import has_lifetimes_gen, lifetime_error
 from coordlib.api.buffer.read_set import ReadSet, Scan, describe_read, is_about_stream, subject_of_stream_condition
 from coordlib.api.buffer.retry_queue import RetryTicket
 from coordlib.api.buffer.write_set import Place, Write, WriteSet
 from coordlib.api.encoding.codec import EVERYTHING, Span
 from coordlib.api.routing import together
-from coordlib.errors import ForkedError, RevisionCompacted, TransactionAborted, UsageError
+from coordlib.errors import ForkedError, RemoteProtocolError, RevisionCompacted, TransactionAborted, UsageError
 from coordlib.machine.commands import Part
 from coordlib.machine.limits import Limits
-from coordlib.machine.map_replies import KeyReport
 from coordlib.machine.maps import Maps
 from coordlib.machine.transactions import NO_DEADLINE, Transactions
 from coordlib.operations.aio import asyncio, running_loop
@@ -56,25 +56,12 @@ from coordlib.txn.transaction import StateChange, TransactionRecord
 from coordlib.txn.work import Work
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["KEYS_IN_QUERY_MAX", "WriteBuffer"]
+__all__ = ["WriteBuffer"]
 
 KEYS_IN_QUERY_MAX: Final = 256  # 1 MiB of the longest keys
 CONDITIONS_MAX: Final = Limits().tx_conditions_max
 RECHECKS_MAX: Final = 8  # up to this many reads, the snapshot advances by checking each of them again
 CHANGES_PER_READ_MAX: Final = 4  # a longer list of changes would cost more than sending the conditions
-
-
-def _keys_query(name: bytes, keys: Sequence[bytes]) -> Part:
-    """Build the query for `keys` and their revisions, which reveal even a key that was changed and changed back."""
-    return Maps.get_versioned.part(name, keys[0]) if len(keys) == 1 else Maps.get_many_versioned.part(name, keys)
-
-
-def _values_and_revisions(question: Part, results: list[Any]) -> list[tuple[bytes | None, int]]:
-    """Return each key's value and *mod revision*, the revision of its last change, from a `_keys_query`'s results."""
-    if question[0] == Maps.get_many_versioned.number:
-        return list(results[0])
-    report = KeyReport.from_fields(results)
-    return [(report.value, report.mod_revision)]
 
 
 class WriteBuffer:
@@ -144,6 +131,12 @@ class WriteBuffer:
         self._last_scans: dict[tuple[bytes, Span], dict[bytes, bytes]] = {}
         # The items of each map that scans have found since the last lock was acquired.
         self._scanned_since_lock: defaultdict[bytes, dict[bytes, bytes]] = defaultdict(dict)
+
+        # What is known about the lifetimes of keys (see `lifetimes`). A buffer that cannot write maps needs none of it.
+        self._may_write_maps = not is_read_only and refuse_change is None
+        self._has_lifetime: dict[Place, bool] = {}  # for keys in the read set
+        self._seen_keys: defaultdict[bytes, set[bytes]] = defaultdict(set)  # see `note_seen`
+        self._keys_query = Maps.get_many_for_update if self._may_write_maps else Maps.get_many_versioned
 
         # What the commit will apply.
         self._writes = WriteSet()
@@ -246,7 +239,13 @@ class WriteBuffer:
         while fetched_count < len(unknown) and whole_map not in self._scans:
             self.check_open()
             batch = unknown[fetched_count : fetched_count + KEYS_IN_QUERY_MAX]
-            fetched_count += yield from self._fetch_keys_gen(name, batch)
+            query = self._keys_query
+            try:
+                fetched_count += yield from self._fetch_keys_gen(query.part(name, batch))
+            except RemoteProtocolError:
+                if query is Maps.get_many_versioned:
+                    raise
+                self._keys_query = Maps.get_many_versioned  # the leader runs 0.7.0
         if whole_map in self._scans:
             items = self._scans[whole_map]
             return {key: items.get(key) for key in keys}
@@ -261,20 +260,19 @@ class WriteBuffer:
         fetchable_items = request_count * KEYS_IN_QUERY_MAX
         return self._sizes[name] <= fetchable_items
 
-    def _fetch_keys_gen(self, name: bytes, keys: list[bytes]) -> OpGen[int]:
+    def _fetch_keys_gen(self, question: Part) -> OpGen[int]:
         """
-        Fetch the values of `keys` with one query, and return how many of them are now known.
+        Fetch the keys of a `_keys_query` into `_values`, and return how many of them are now known.
 
-        A reply has a limited size, so it may cover only the first few keys. The values are stored in `_values`, unless
-        the whole map has to be fetched into `_scans` instead.
+        A reply has a limited size, so it may cover only the first few keys. It has each key's *mod revision*, that of
+        its last change, which reveals even a key that was changed and changed back.
         """
-        question = _keys_query(name, keys)
+        _number, name, keys = question
         subjects = [Maps.get_versioned.part(name, key) for key in keys]
         _failed_index, reply_revision, *results = yield from self._check_and_ask_gen([], question, subjects)
         if self._snapshot is None:
             self._snapshot = reply_revision
-        rows = _values_and_revisions(question, results)
-        map_revision = results[-1]  # the replies to both kinds of `_keys_query` end with it
+        rows, map_revision, *lifetimes = results
         # The map's revision is that of its last change. But an empty map reports 0, even if it has just become empty.
         is_map_unchanged = 0 < map_revision <= self._snapshot
         may_map_have_changed = reply_revision > self._snapshot and not is_map_unchanged
@@ -291,12 +289,13 @@ class WriteBuffer:
             is_reply_outdated = reply_revision < self._snapshot  # another task has advanced the snapshot
             if may_have_been_deleted or is_reply_outdated:
                 # The reply does not show what the snapshot held, so read all the keys again in a newer snapshot.
-                results = yield from self._advance_snapshot_gen(question, subjects)
-                rows = _values_and_revisions(question, results)
+                rows, _map_revision, *lifetimes = yield from self._advance_snapshot_gen(question, subjects)
                 break
         for key, (value, mod_revision) in zip(keys, rows, strict=False):
             self._values[name, key] = value
             self._reads.add_key(name, key, mod_revision)
+        for key, has_lifetime in zip(keys, chain(*lifetimes), strict=False):
+            self._has_lifetime[name, key] = has_lifetime
         return len(rows)
 
     def ask_gen(self, question: Part, condition: Callable[..., Part]) -> OpGen[list[Any]]:
@@ -582,6 +581,40 @@ class WriteBuffer:
     def subject_of_conflict(self) -> Part | None:
         """The read that has caused the latest conflict, if there is one."""
         return self._subject_of_conflict
+
+    # -- keeping keys from becoming permanent
+
+    def note_seen(self, name: bytes, keys: Iterable[bytes]) -> None:
+        """Record that the application has read `keys`, so that a later write changes a value that it knows."""
+        if self._may_write_maps:
+            self._seen_keys[name].update(keys)
+
+    def fetch_lifetimes_gen(self, name: bytes, keys: Collection[bytes]) -> OpGen[None]:
+        """Find out what `check_lifetimes` needs to know about `keys`."""
+        seen = self._seen_keys[name].intersection(keys)
+        while unknown := [key for key in sorted(seen) if self._current_lifetime(name, key) is None]:
+            self._check_usable()
+            yield from self._snapshot_values_gen(name, unknown)  # a key that was seen in a write is not read yet
+            # A scan does not reveal lifetimes. Its other keys are often written next, so ask about those too.
+            scanned = [items for (scanned_name, _span, _limit), items in self._scans.items() if scanned_name == name]
+            likely_next = (key for key in chain(*scanned) if (name, key) not in self._has_lifetime)
+            unknown = [key for key in unknown if (name, key) not in self._has_lifetime]
+            found = yield from has_lifetimes_gen(self._node, name, unknown, likely_next)
+            self._has_lifetime.update({(name, key): has_lifetime for key, has_lifetime in found.items()})
+
+    def check_lifetimes(self, name: bytes, keys: Collection[bytes]) -> None:
+        """Raise `UsageError` if the application has seen one of `keys`, and that key has a lifetime."""
+        if any(self._current_lifetime(name, key) for key in self._seen_keys[name].intersection(keys)):
+            self._check_usable()
+            raise lifetime_error(name)
+
+    def _current_lifetime(self, name: bytes, key: bytes) -> bool | None:
+        """Return whether `key` has a lifetime after this transaction's writes so far, or None if that is not known."""
+        if (name, key) in self._writes:
+            write = self._writes[name, key]
+            if write.ttl_ms is not None or not write.keeps_expiry:
+                return write.ttl_ms is not None
+        return self._has_lifetime.get((name, key))
 
     # -- writing
 

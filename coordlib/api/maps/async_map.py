@@ -9,6 +9,7 @@ from coordlib.api.base import NOT_GIVEN, Absent, K, Revision, V
 from coordlib.api.context.guards import Guard
 from coordlib.api.maps.arguments import TYPED_NONE
 from coordlib.api.maps.base import Version, VersionedValue, _MapBase, _PastBase
+from coordlib.api.maps.expiry import Ttl
 from coordlib.api.maps.ranges import KeyRange
 from coordlib.api.maps.watches import AsyncWatch, Change
 from coordlib.errors import FlavourError
@@ -142,7 +143,7 @@ class AsyncMap(_AsyncMapReader[K, V]):
         return await self._node.arun(self._revision_gen(), self._revision_name, self.name)
 
     async def put(
-        self, key: K, value: V, *, guard: Guard = NOT_GIVEN, ttl: float | None = None, ephemeral: bool = False
+        self, key: K, value: V, *, guard: Guard = NOT_GIVEN, ttl: Ttl = NOT_GIVEN, ephemeral: bool = False
     ) -> Revision:
         """Set `key` to `value` and return the revision of the change. See `Map.put`."""
         return await self._node.arun(self._put_gen(key, value, guard, ttl, ephemeral), "maps.put", self.name)
@@ -181,16 +182,16 @@ class AsyncMap(_AsyncMapReader[K, V]):
 
     @overload
     async def update(
-        self, other: SupportsKeysAndGetItem[K, V], /, *, guard: Guard = ..., ttl: float | None = ..., **pairs: V
+        self, other: SupportsKeysAndGetItem[K, V], /, *, guard: Guard = ..., ttl: Ttl = ..., **pairs: V
     ) -> None: ...
 
     @overload
     async def update(
-        self, other: Iterable[tuple[K, V]] = ..., /, *, guard: Guard = ..., ttl: float | None = ..., **pairs: V
+        self, other: Iterable[tuple[K, V]] = ..., /, *, guard: Guard = ..., ttl: Ttl = ..., **pairs: V
     ) -> None: ...
 
     async def update(
-        self, other: Any = NOT_GIVEN, /, *, guard: Guard = NOT_GIVEN, ttl: float | None = NOT_GIVEN, **pairs: Any
+        self, other: Any = NOT_GIVEN, /, *, guard: Guard = NOT_GIVEN, ttl: Ttl = NOT_GIVEN, **pairs: Any
     ) -> None:
         """Set several keys atomically. See `Map.update`."""
         await self._node.arun(self._update_gen(other, pairs, guard, ttl), "maps.update", self.name)
@@ -200,7 +201,7 @@ class AsyncMap(_AsyncMapReader[K, V]):
         await self._node.arun(self._clear_gen(), "maps.clear", self.name)
 
     async def compare_and_set(
-        self, key: K, expected: V | Absent, new: V | Absent, *, guard: Guard = NOT_GIVEN, ttl: float | None = None
+        self, key: K, expected: V | Absent, new: V | Absent, *, guard: Guard = NOT_GIVEN, ttl: Ttl = NOT_GIVEN
     ) -> bool:
         """Set `key` to `new` if its current value is `expected`. See `Map.compare_and_set`."""
         return await self._node.arun(

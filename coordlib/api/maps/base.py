@@ -5,7 +5,7 @@ Each public method of those classes runs one of the `..._gen` operations here, o
 encodes the keys and values, passes them to a *backend*, and decodes the result. Normally the backend sends a request to
 the cluster. Inside a transaction, it uses the transaction's `WriteBuffer`.
 
-If a map has a `value_type` (`_is_typed`) that includes the application's classes (`_has_classes`), another version of
+If a map has a `value_type` that includes the application's classes (`_has_classes`), another version of
 the application may have stored fields that this one does not know. So that a write does not erase them, it first reads
 the current value with `stored_gen`, and copies those fields into the new value with `_merge`.
 """
@@ -28,7 +28,8 @@ from coordlib.api.encoding.values import HasValues
 from coordlib.api.maps.arguments import updated_items
 from coordlib.api.maps.backends import MapBackend, MapReads, PastMapReads, ReplicatedMap, TransactionMap
 from coordlib.api.maps.changes import revision_gen, single_key_span, wait_for_gen
-from coordlib.api.maps.expiry import DURATION_MS_MAX, KeyExpiry, encode_ttl
+from coordlib.api.maps.expiry import DURATION_MS_MAX, KeyExpiry, Marker, Ttl, encode_lifetime, encode_ttl, ttl_ms_of
+from coordlib.api.maps.popping import pop_gen, popitem_gen
 from coordlib.api.maps.ranges import KeyRange, encode_keys, encode_range
 from coordlib.api.routing import shard_for
 from coordlib.config.model import milliseconds
@@ -253,7 +254,7 @@ class _MapBase(HasValues[K, V]):
         key: K,
         value: V,
         guard: Guard = NOT_GIVEN,
-        ttl: float | None = None,
+        ttl: Ttl = NOT_GIVEN,
         ephemeral: bool = False,
         *,
         is_new: bool = False,
@@ -271,7 +272,10 @@ class _MapBase(HasValues[K, V]):
             (stored,) = yield from self._backend.stored_gen([key_data])
             data = self._merge(decode_key(key_data), stored, data)
         encoded_guard = guard_of(guard, self._node)
-        ttl_ms = encode_ttl(self._node, ttl)
+        lifetime = encode_lifetime(self._node, ttl)
+        if lifetime is Marker.KEEP and (ephemeral or is_new):
+            raise UsageError("ttl='keep' is for changing an existing key, so not for insert() or ephemeral=True")
+        ttl_ms = ttl_ms_of(lifetime)
         if ephemeral:
             self._check_outside_transaction("ephemeral=True")
             expiry = KeyExpiry(ttl_ms, with_session=True)
@@ -279,7 +283,7 @@ class _MapBase(HasValues[K, V]):
         elif is_new:
             put = self._write_backend.insert_gen(key_data, data, encoded_guard, ttl_ms)
         else:
-            put = self._write_backend.put_gen(key_data, data, encoded_guard, ttl_ms)
+            put = self._write_backend.put_gen(key_data, data, encoded_guard, lifetime)
         revision = yield from put
         return Revision(revision)
 
@@ -304,14 +308,26 @@ class _MapBase(HasValues[K, V]):
         return self._write_backend.delete_gen(encode_key(key), guard_of(guard, self._node))
 
     def _pop_gen(self, key: K, default: DefaultOrNone, guard: Guard = NOT_GIVEN) -> OpGen[V | DefaultOrNone]:
-        data = yield from self._write_backend.pop_gen(encode_key(key), guard_of(guard, self._node))
-        return self._decode_or_default(data, key, default)
+        backend = self._write_backend
+        item = yield from pop_gen(
+            backend,
+            encode_key(key),
+            guard_of(guard, self._node),
+            self._decode_item,
+            decodes_first=self._decodes_before_removing(backend),
+        )
+        return self._decode_or_default(None, key, default) if item is None else item[1]
 
     def _popitem_gen(self) -> OpGen[tuple[K, V]]:
-        item = yield from self._write_backend.popitem_gen()
+        backend = self._write_backend
+        item = yield from popitem_gen(backend, self._decode_item, decodes_first=self._decodes_before_removing(backend))
         if item is None:
             raise KeyMissing(f"map {self.name!r} is empty")
-        return self._decode_item(*item)
+        return item
+
+    def _decodes_before_removing(self, backend: MapBackend) -> bool:
+        is_in_transaction = backend is not self._replicated  # it has to read the value anyway
+        return is_in_transaction or self._codec is not CANONICAL
 
     def _setdefault_gen(self, key: K, default: V, ttl: float | None = None) -> OpGen[V]:
         data = yield from self._write_backend.setdefault_gen(
@@ -320,10 +336,10 @@ class _MapBase(HasValues[K, V]):
         return self._decode(key, data)
 
     def _update_gen(
-        self, other: Any, pairs: dict[str, Any], guard: Guard = NOT_GIVEN, ttl: float | None = NOT_GIVEN
+        self, other: Any, pairs: dict[str, Any], guard: Guard = NOT_GIVEN, ttl: Ttl = NOT_GIVEN
     ) -> OpGen[None]:
         """Perform `update(other, **pairs)`, which takes its keys and values as `dict.update` does."""
-        ttl_ms = None if ttl is NOT_GIVEN else encode_ttl(self._node, ttl)
+        lifetime = encode_lifetime(self._node, ttl)
         if guard is not NOT_GIVEN and not hasattr(guard, "token"):  # the caller may have meant a key called "guard"
             raise UsageError(
                 "guard= of update() must be the grant of a lock; to set the key 'guard', use "
@@ -339,7 +355,7 @@ class _MapBase(HasValues[K, V]):
             return
         if self._has_classes:
             yield from self._keep_unknown_fields_gen(items)
-        yield from self._write_backend.update_gen(items, guard_of(guard, self._node), ttl_ms)
+        yield from self._write_backend.update_gen(items, guard_of(guard, self._node), lifetime)
 
     def _keep_unknown_fields_gen(self, items: dict[bytes, bytes]) -> OpGen[None]:
         """Add to the values in `items` the fields that exist only in the stored values."""
@@ -351,23 +367,24 @@ class _MapBase(HasValues[K, V]):
         return self._write_backend.clear_gen()
 
     def _compare_and_set_gen(
-        self, key: K, expected: V | Absent, new: V | Absent, guard: Guard = NOT_GIVEN, ttl: float | None = None
+        self, key: K, expected: V | Absent, new: V | Absent, guard: Guard = NOT_GIVEN, ttl: Ttl = NOT_GIVEN
     ) -> OpGen[bool]:
         expected_data = None if isinstance(expected, Absent) else self._encode(expected)
         new_data = None if isinstance(new, Absent) else self._encode(new)
         key_data = encode_key(key)
-        ttl_ms = encode_ttl(self._node, ttl)
-        if self._is_typed and expected_data is not None:
-            # The cluster compares bytes, but another version of the class may have encoded an equal value differently.
-            # So if the stored value is equal to the expected one, send the stored bytes as the expected value.
-            (stored,) = yield from self._backend.stored_gen([key_data])
-            if self._is_equal(stored, expected_data):
-                expected_data = stored
-                if new_data:  # None deletes the key, which leaves no fields to preserve
-                    new_data = self._merge(key, stored, new_data)
+        lifetime = encode_lifetime(self._node, ttl)
         backend = self._write_backend
         encoded_guard = guard_of(guard, self._node)
-        return (yield from backend.compare_and_set_gen(key_data, expected_data, new_data, encoded_guard, ttl_ms))
+        comparison = yield from backend.compare_and_set_gen(key_data, expected_data, new_data, encoded_guard, lifetime)
+        if comparison.is_match or not self._is_equal(comparison.actual, expected_data):
+            return comparison.is_match
+        # The backend compares bytes, and the key holds an equal value with another encoding. Only such a value can have
+        # fields that this version of its class does not declare.
+        stored = comparison.actual
+        if new_data is not None:
+            new_data = self._merge(key, stored, new_data)
+        comparison = yield from backend.compare_and_set_gen(key_data, stored, new_data, encoded_guard, lifetime)
+        return comparison.is_match
 
 
 class _PastBase(_MapBase[K, V]):

@@ -16,29 +16,35 @@ the same kind of log entry.
 A batch encodes each condition and write as soon as it is added, as a *part*: a tuple `(method number, map name, key,
 ...)` that names a method of the replicated maps and gives its arguments. `commit` sends all the parts in one request.
 
-Maps with a `value_type` need one more step, because processes may run different versions of that type. Before it sends
-the batch, `commit` reads the stored values of their keys, and adjusts the parts to those values.
+The cluster compares bytes, but equal values can have different encodings. So if an `Equals` fails, `commit` reads the
+stored values, adjusts the parts to them, and sends the batch again. The first attempt therefore has no `otherwise`.
+
+If a map's `value_type` has classes, `commit` begins with that read, because it must keep the fields that only another
+version of the class declares.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import reduce
+from types import NoneType
 from typing import Any, Final, NamedTuple, Self, TypeAlias
 
-from coordlib.api.base import ABSENT, Node, Revision, ask_gen
+from coordlib.api.base import ABSENT, NOT_GIVEN, Node, Revision, ask_gen
+from coordlib.api.buffer.write_set import Place
 from coordlib.api.context.guards import Guard, fence_of
 from coordlib.api.context.lookup import check_for_escape, current_buffer, unsupported_in_transaction
-from coordlib.api.encoding.codec import decode_key, encode_key
+from coordlib.api.encoding.codec import CANONICAL, decode_key, encode_key
 from coordlib.api.maps.async_map import AsyncMap
 from coordlib.api.maps.backends import ReplicatedMap
-from coordlib.api.maps.expiry import encode_ttl
+from coordlib.api.maps.decisions import decide_gen, put_part
+from coordlib.api.maps.expiry import Ttl, encode_lifetime
 from coordlib.api.maps.map import Map
 from coordlib.api.maps.own_writes import wait_for_own_write_gen
 from coordlib.api.routing import root_of, together
-from coordlib.errors import QuotaExceeded, StaleGrant, UsageError, invariant
+from coordlib.errors import UsageError
 from coordlib.machine import commands
 from coordlib.machine.maps import Maps
-from coordlib.machine.transaction_replies import TxDecision, TxStatus
 from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import OpGen
 from coordlib.wire.messages import RequestKind
@@ -50,7 +56,7 @@ _IN_TRANSACTION: Final = (
     "a batch cannot be used in a transaction: use the maps themselves, because the commit is already atomic"
 )
 
-_Stored: TypeAlias = dict[bytes, dict[bytes, bytes | None]]  # map name -> key -> stored value, or None if missing
+_Stored: TypeAlias = dict[Place, bytes | None]  # the stored value of each (map, key), or None if it is missing
 
 
 class Equals(NamedTuple):
@@ -78,12 +84,16 @@ class Unchanged(NamedTuple):
 
 
 class Put(NamedTuple):
-    """A batch write that sets `key` to `value`. See `Map.put` for `ttl`."""
+    """
+    A batch write that sets `key` to `value`.
+
+    If the key has a ttl or is ephemeral, `ttl` must say what happens to that lifetime, as in `Map.compare_and_set`.
+    """
 
     map: Map | AsyncMap
     key: Any
     value: Any
-    ttl: float | None = None
+    ttl: Ttl = NOT_GIVEN
 
 
 class Delete(NamedTuple):
@@ -119,12 +129,12 @@ class _Step(NamedTuple):
 
     Attributes:
         part: The tuple that is sent to the cluster.
-        typed_map: The step's map, if its `value_type` requires `part` to be adjusted to the stored value. Otherwise
-            None, and `part` is sent as it is.
+        map: The step's map, if `part` may have to be adjusted to the stored value. Otherwise None, and `part` is sent
+            as it is.
     """
 
     part: commands.Part
-    typed_map: Map | AsyncMap | None = None
+    map: Map | AsyncMap | None = None
 
     @property
     def map_and_key(self) -> tuple[bytes, bytes]:
@@ -201,7 +211,8 @@ class _BatchBase:
             if item.value is ABSENT:
                 return _Step(Maps.key_equals.part(name, key, None))
             part = Maps.key_equals.part(name, key, item.map._encode(item.value))
-            return _Step(part, item.map if item.map._is_typed else None)
+            has_one_encoding = item.map._codec is CANONICAL and type(item.value) in (str, bytes, NoneType)
+            return _Step(part, None if has_one_encoding else item.map)
         if isinstance(item, Unchanged):
             if type(item.revision) is not int or item.revision < 0:
                 raise UsageError(f"a revision must be a non-negative integer; got {item.revision!r}")
@@ -213,25 +224,20 @@ class _BatchBase:
             return _Step(Maps.delete_key.part(*self._encode_map_and_key(item)))
         if isinstance(item, Put):
             name, key = self._encode_map_and_key(item)
-            part = Maps.put_key.part(name, key, item.map._encode(item.value), encode_ttl(self._node, item.ttl))
+            part = put_part(name, key, item.map._encode(item.value), encode_lifetime(self._node, item.ttl))
             return _Step(part, item.map if item.map._has_classes else None)
         raise UsageError(f"a write must be a Put or a Delete; got {item!r}")
 
-    def _stored_gen(self) -> OpGen[_Stored]:
-        """
-        Fetch the current values of the keys that this batch compares or writes in maps with a `value_type`.
-
-        Each key is read only once, so that a condition and a write on the same key see the same value.
-        """
+    def _stored_gen(self, steps: Iterable[_Step]) -> OpGen[_Stored]:
+        """Fetch the current values of the keys of `steps`, so that a condition and a write see the same value."""
         wanted: dict[bytes, dict[bytes, None]] = {}  # an ordered set of keys for each map
-        for step in (*self._conditions, *self._then, *self._otherwise):
-            if step.typed_map is not None:
-                name, key = step.map_and_key
-                wanted.setdefault(name, {})[key] = None
+        for step in steps:
+            name, key = step.map_and_key
+            wanted.setdefault(name, {})[key] = None
         stored: _Stored = {}
         for name, keys in wanted.items():
             values = yield from ReplicatedMap(self._node, name).stored_gen(list(keys))
-            stored[name] = dict(zip(keys, values, strict=True))
+            stored.update(((name, key), value) for key, value in zip(keys, values, strict=True))
         return stored
 
     def _commit_gen(self) -> OpGen[BatchResult]:
@@ -239,44 +245,43 @@ class _BatchBase:
             raise unsupported_in_transaction(_IN_TRANSACTION)
         if self._then or self._otherwise:
             check_for_escape(self._node)  # raises if the writes would bypass a transaction that the caller works for
-        stored = yield from self._stored_gen()
+        adjustable = [step for step in (*self._conditions, *self._then, *self._otherwise) if step.map is not None]
+        if adjustable and not any(step.map is not None and step.map._has_classes for step in adjustable):
+            result = yield from self._send_gen({}, otherwise=())
+            if result.failed is None:
+                return result
+            failed = self._conditions[result.failed]
+            if failed.map is None and not self._otherwise:
+                return result
+            stored = yield from self._stored_gen(adjustable)
+            if _adjust_condition(failed, stored) == failed.part and not self._otherwise:
+                return result
+        else:
+            stored = yield from self._stored_gen(adjustable)
+        return (yield from self._send_gen(stored, self._otherwise))
+
+    def _send_gen(self, stored: _Stored, otherwise: Iterable[_Step]) -> OpGen[BatchResult]:
         conditions = [_adjust_condition(step, stored) for step in self._conditions]
-        then = [_adjust_write(step, stored) for step in self._then]
-        otherwise = [_adjust_write(step, stored) for step in self._otherwise]
-        if not (self._then or self._otherwise or self._guards):  # there are only conditions, so a query is enough
+        then_parts = [_adjust_write(step, stored) for step in self._then]
+        otherwise_parts = [_adjust_write(step, stored) for step in otherwise]
+        if not (then_parts or otherwise_parts or self._guards):  # there are only conditions, so a query is enough
             query = Transactions.read.encode(conditions)
             failed, revision = yield from ask_gen(self._node, RequestKind.QUERY, query)
             return _result(failed, revision)
-        # To the cluster, a batch is a transaction with an empty id, which means that it has no participants.
-        body = Transactions.decide.encode(
-            b"", guards=self._guards, conditions=conditions, writes=then, otherwise=otherwise
-        )
-        fields = yield from ask_gen(self._node, RequestKind.COMMAND, body)
-        decision = TxDecision(*fields)
-        if decision.status == TxStatus.COMMITTED:
-            # Wait until this process's local copies of these maps, if it has any, show the writes.
-            map_names = [name for _method, name, *_ in then + otherwise]
-            yield from wait_for_own_write_gen(self._node, map_names, decision.revision)
-            return _result(decision.failed_condition, decision.revision)
-        if decision.reason == "lock-lost":
-            raise StaleGrant("a lock that guards the batch is no longer held; nothing was written")
-        invariant(decision.reason == "quota", "a batch was refused for %r", decision.reason)
-        raise QuotaExceeded("the batch would exceed a replicated limit; nothing was written")
+        decision = yield from decide_gen(self._node, self._guards, conditions, then_parts, otherwise_parts)
+        # Wait until this process's local copies of these maps, if it has any, show the writes.
+        map_names = [step.map_and_key[0] for step in (*self._then, *self._otherwise)]
+        yield from wait_for_own_write_gen(self._node, map_names, decision.revision)
+        return _result(decision.failed_condition, decision.revision)
 
 
 def _adjust_condition(condition: _Step, stored: _Stored) -> commands.Part:
-    """
-    Return the encoded form of a batch condition, adjusted for the value that is currently stored.
-
-    The cluster compares bytes, but different versions of a class may encode equal values differently. If the stored
-    value equals the expected value, the condition therefore uses the stored bytes.
-    """
-    if condition.typed_map is None:
+    """Return the encoded form of a condition, with the stored bytes in place of an expected value that equals them."""
+    if condition.map is None or not stored:
         return condition.part
     method, name, key, value = condition.part
-    stored_value = stored[name][key]
-    if condition.typed_map._is_equal(stored_value, value):
-        return method, name, key, stored_value
+    if condition.map._is_equal(stored[name, key], value):
+        return method, name, key, stored[name, key]
     return condition.part
 
 
@@ -287,10 +292,10 @@ def _adjust_write(write: _Step, stored: _Stored) -> commands.Part:
     The stored value may have fields that this version of its class does not declare. They are copied into the new
     value, so that the write does not erase them.
     """
-    if write.typed_map is None:
+    if write.map is None:
         return write.part
     method, name, key, value, *expiry = write.part
-    merged = write.typed_map._merge(decode_key(key), stored[name][key], value)
+    merged = write.map._merge(decode_key(key), stored[name, key], value)
     return method, name, key, merged, *expiry
 
 
@@ -325,7 +330,8 @@ class Batch(_BatchBase):
             NoQuorum, Overloaded: Nothing happened.
             CommitTimeout, LeadershipLost: The whole batch may have been applied, or may still be. CommitTimeout is also
                 raised if the batch was applied but is not yet visible in one of this process's sequential maps.
-            UsageError: The method was called inside a transaction on the same cluster object.
+            UsageError: A `Put` without `ttl` would make a key permanent, or the method was called inside a transaction
+                on the same cluster object. Nothing was written.
         """
         return self._node.run(self._commit_gen(), "batches.commit")
 

@@ -2,12 +2,24 @@
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from enum import Enum, auto
+from typing import Final, Literal, NamedTuple
 
-from coordlib.api.base import Node
+from coordlib.api.base import NOT_GIVEN, Node
 from coordlib.config.model import milliseconds
+from coordlib.errors import ConfigError
 
-__all__ = ["DURATION_MS_MAX", "KeyExpiry", "decode_ttl", "encode_ttl"]
+__all__ = [
+    "DURATION_MS_MAX",
+    "KeyExpiry",
+    "Lifetime",
+    "Marker",
+    "Ttl",
+    "decode_ttl",
+    "encode_lifetime",
+    "encode_ttl",
+    "ttl_ms_of",
+]
 
 DURATION_MS_MAX: Final = 10**12  # about 31 years: the longest ttl, and the longest time for which history is kept
 _ROUNDING_MS: Final = 2  # added to every ttl, because clocks are read in whole milliseconds
@@ -18,6 +30,37 @@ class KeyExpiry(NamedTuple):
 
     ttl_ms: int | None
     with_session: bool
+
+
+type Ttl = float | Literal["keep"] | None
+"""The argument `ttl` of a write that may overwrite a key. It replaces, keeps or drops the key's lifetime."""
+
+
+class Marker(Enum):
+    """The lifetimes that are not a time."""
+
+    KEEP = auto()  # the key keeps its ttl and its session
+    UNSTATED = auto()  # a plain put makes the key permanent, but a change of a key that has a lifetime is refused
+
+
+type Lifetime = int | Marker | None
+"""An encoded `Ttl`. A number is in milliseconds, and None makes the key permanent."""
+
+
+def encode_lifetime(node: Node, ttl: Ttl) -> Lifetime:
+    """Convert the argument `ttl`, which may be `NOT_GIVEN`. See `encode_ttl`."""
+    if ttl is NOT_GIVEN:
+        return Marker.UNSTATED
+    if not isinstance(ttl, str):
+        return encode_ttl(node, ttl)
+    if ttl != "keep":
+        raise ConfigError(f"ttl must be a number of seconds, 'keep' or None; got {ttl!r}")
+    return Marker.KEEP
+
+
+def ttl_ms_of(lifetime: Lifetime) -> int | None:
+    """Return the new ttl that `lifetime` asks for, if any."""
+    return None if isinstance(lifetime, Marker) else lifetime
 
 
 def encode_ttl(node: Node, seconds: float | None) -> int | None:

@@ -19,6 +19,7 @@ from coordlib.api.base import NOT_GIVEN, Absent, K, Revision, V
 from coordlib.api.context.guards import Guard
 from coordlib.api.maps.arguments import TYPED_NONE
 from coordlib.api.maps.base import Version, VersionedValue, _MapBase, _PastBase
+from coordlib.api.maps.expiry import Ttl
 from coordlib.api.maps.ranges import KeyRange
 from coordlib.api.maps.watches import Change, Watch
 
@@ -121,12 +122,8 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
 
             prices.get_many(["tea", "unknown"])  # {"tea": 250}
 
-        Up to 256 keys whose values total at most 1 MB are read atomically, with one request. A larger call reads one
-        batch after another. Each value is then as fresh as with `get`, but the result may include only part of a
-        concurrent `update`.
-
-        In a transaction, all values come from one revision. A transaction that writes can read at most 4,096 keys by
-        name, including missing ones.
+        All values come from one revision. Up to 4,096 keys whose values total at most 1 MB take one request. A
+        transaction that writes can read at most 4,096 keys by name, including missing ones.
 
         Raises:
             UsageError: A key is invalid, or `keys` is a single key such as a str.
@@ -284,22 +281,24 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         self._node.run(self._put_gen(key, value), "maps.put", self.name)
 
     def put(
-        self, key: K, value: V, *, guard: Guard = NOT_GIVEN, ttl: float | None = None, ephemeral: bool = False
+        self, key: K, value: V, *, guard: Guard = NOT_GIVEN, ttl: Ttl = NOT_GIVEN, ephemeral: bool = False
     ) -> Revision:
         """
         Set `key` to `value` and return the revision of the change.
 
         The cluster automatically removes a key that was written with `ttl` or `ephemeral`, and the history and watches
-        report this as an ordinary removal. Any write without these arguments makes the key permanent, even in a batch
-        or a transaction. The exception is `add`, which keeps the existing expiry. Ephemeral keys cannot be set inside a
-        transaction.
+        report this as an ordinary removal. Ephemeral keys cannot be set inside a transaction.
+
+        Without these arguments, the key becomes permanent. But if a transaction has read the key, and the key has a ttl
+        or is ephemeral, the write must pass `ttl`, as in `compare_and_set`. That also rules out `m[key] = value`.
 
         Args:
             guard: The grant of a lock. The write is refused unless this grant still holds the lock. The check and the
                 write are atomic. None raises `UsageError`, because that is what a lost or missing grant looks like.
             ttl: The number of seconds after this write (or its transaction's commit) at which the key expires. The key
                 never expires early, but may be late by `drift_bound`, plus up to two seconds, plus any time without a
-                quorum. Wall clocks have no effect on expiry.
+                quorum. Wall clocks have no effect on expiry. Pass "keep" to leave an existing key's lifetime as it is,
+                or None to drop it.
             ephemeral: If True, the key is removed as soon as this process closes the cluster, or after `session_ttl` if
                 the process crashes. It is also removed if the process loses contact with the cluster for `session_ttl`,
                 and must then be set again; `watch` the key to detect this. A process can have at most 4,096 ephemeral
@@ -307,6 +306,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
 
         Raises:
             StaleGrant: The guard no longer holds its lock. Nothing was written.
+            UsageError: In a transaction, `ttl` is needed but was not given. Nothing was written.
         """
         return self._node.run(self._put_gen(key, value, guard, ttl, ephemeral), "maps.put", self.name)
 
@@ -346,14 +346,22 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         return self._node.run(self._delete_gen(key, guard), "maps.delete", self.name)
 
     def pop(self, key: K, default: DefaultOrNothing = NOT_GIVEN, *, guard: Guard = NOT_GIVEN) -> V | DefaultOrNothing:
-        """Atomically remove `key` and return its value. If the key is missing, return `default` or raise KeyMissing."""
+        """
+        Atomically remove `key` and return its value. If the key is missing, return `default` or raise KeyMissing.
+
+        Raises:
+            ValueUnreadable: The value does not fit the map's `value_type` or codec. It stays in the map.
+        """
         return self._node.run(self._pop_gen(key, default, guard), "maps.pop", self.name)
 
     def popitem(self) -> tuple[K, V]:
         """
         Atomically remove an arbitrary item and return it as a (key, value) pair.
 
-        Raise KeyMissing if the map is empty.
+        Raises:
+            KeyMissing: The map is empty.
+            ValueUnreadable: The value does not fit the map's `value_type` or codec. It stays in the map, so later calls
+                fail too until another process takes it, or you delete the error's `key`.
         """
         return self._node.run(self._popitem_gen(), "maps.popitem", self.name)
 
@@ -363,16 +371,16 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
 
     @overload
     def update(
-        self, other: SupportsKeysAndGetItem[K, V], /, *, guard: Guard = ..., ttl: float | None = ..., **pairs: V
+        self, other: SupportsKeysAndGetItem[K, V], /, *, guard: Guard = ..., ttl: Ttl = ..., **pairs: V
     ) -> None: ...
 
     @overload
     def update(
-        self, other: Iterable[tuple[K, V]] = ..., /, *, guard: Guard = ..., ttl: float | None = ..., **pairs: V
+        self, other: Iterable[tuple[K, V]] = ..., /, *, guard: Guard = ..., ttl: Ttl = ..., **pairs: V
     ) -> None: ...
 
     def update(
-        self, other: Any = NOT_GIVEN, /, *, guard: Guard = NOT_GIVEN, ttl: float | None = NOT_GIVEN, **pairs: Any
+        self, other: Any = NOT_GIVEN, /, *, guard: Guard = NOT_GIVEN, ttl: Ttl = NOT_GIVEN, **pairs: Any
     ) -> None:
         """
         Set several keys atomically. This accepts the same arguments as `dict.update`, up to 4,096 keys and 4 MiB.
@@ -395,15 +403,21 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         self._node.run(self._clear_gen(), "maps.clear", self.name)
 
     def compare_and_set(
-        self, key: K, expected: V | Absent, new: V | Absent, *, guard: Guard = NOT_GIVEN, ttl: float | None = None
+        self, key: K, expected: V | Absent, new: V | Absent, *, guard: Guard = NOT_GIVEN, ttl: Ttl = NOT_GIVEN
     ) -> bool:
         """
         Set `key` to `new` if its current value is `expected`, and return True if the comparison succeeded.
 
-        Values are compared in their encoded form or, if the map has a `value_type`, as this process decodes them. The
-        result is also False if another write changes the value during the call. Pass `coordlib.ABSENT` as `expected` or
-        `new` to mean that the key does not exist. The key expires after `ttl` seconds, or becomes permanent if `ttl` is
-        omitted (see `put`).
+        Values are compared with `==`, as this process decodes them. The result is also False if another write changes
+        the value during the call. Pass `coordlib.ABSENT` as `expected` or `new` to mean that the key does not exist.
+
+        Args:
+            ttl: What happens to the key's lifetime: "keep" leaves its ttl and its session as they are, a number of
+                seconds replaces them (see `put`), and None makes the key permanent.
+
+        Raises:
+            UsageError: The key has the expected value and a ttl or a session, but `ttl` was not given. Nothing was
+                written.
         """
         return self._node.run(
             self._compare_and_set_gen(key, expected, new, guard, ttl), "maps.compare_and_set", self.name

@@ -119,14 +119,14 @@ class _LeaseBase:
     def _extend_gen(self, key: str, ttl: float) -> OpGen[None]:
         value = _encode_lease_key(key)
         ttl_ms = self._ttl_ms(ttl)
-        is_held = yield from self._map.compare_and_set_gen(self._map_key, value, new=value, guard=None, ttl_ms=ttl_ms)
-        if not is_held:
+        comparison = yield from self._map.compare_and_set_gen(self._map_key, value, value, guard=None, lifetime=ttl_ms)
+        if not comparison.is_match:
             raise self._stale()
 
     def _release_gen(self, key: str) -> OpGen[None]:
         value = _encode_lease_key(key)
-        was_held = yield from self._map.compare_and_set_gen(self._map_key, value, new=None, guard=None, ttl_ms=None)
-        if not was_held:
+        comparison = yield from self._map.compare_and_set_gen(self._map_key, value, new=None, guard=None, lifetime=None)
+        if not comparison.is_match:
             raise self._stale()
 
     def _remaining_gen(self, key: str = NOT_GIVEN) -> OpGen[float | None]:

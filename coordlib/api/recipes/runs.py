@@ -172,8 +172,8 @@ class Runs:
         expected = None if old is None else old.stored
         replacement = None if new is None else new.stored
         ttl_ms = None if new is None else encode_ttl(self._node, ttl)
-        operation = self._map.compare_and_set_gen(encode_key(job), expected, replacement, guard=None, ttl_ms=ttl_ms)
-        return self._node.run(operation)
+        operation = self._map.compare_and_set_gen(encode_key(job), expected, replacement, guard=None, lifetime=ttl_ms)
+        return self._node.run(operation).is_match
 
     def claim(
         self, job: str, last: RunRecord | None, new: RunRecord, deliver: Callable[[], object], ttl: float | None = None

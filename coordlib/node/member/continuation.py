@@ -51,7 +51,7 @@ class Continuation:
         """
         date_ms = clock.wall_ms(now)
         due = [Locks.continue_tokens.encode(max(0, date_ms or 0))]
-        if not self._machine.kind(Locks).lease_token and not self._is_known_to_all(due[0]):
+        if not self._machine.kind(Locks).has_continued_tokens() and not self._is_known_to_all(due[0]):
             return True
         if date_ms is None:
             return False

@@ -10,7 +10,7 @@ Every command of `Maps` must be in either `MODELLED` or `EXEMPT`. Any other comm
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import pairwise
 from operator import itemgetter
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -90,6 +90,10 @@ def _compare_and_set(
     return Effect(reply=[True, None], changes={key: new})
 
 
+def _compare_and_change(content: Content, key: bytes, expected: bytes, new: bytes) -> Effect:
+    return _compare_and_set(content, key, expected, new, None)
+
+
 MODELLED: Final[dict[Command[...], Callable[..., Effect]]] = {
     Maps.put: _put,
     Maps.insert: _insert,
@@ -100,6 +104,7 @@ MODELLED: Final[dict[Command[...], Callable[..., Effect]]] = {
     Maps.update: _update,
     Maps.clear: _clear,
     Maps.compare_and_set: _compare_and_set,
+    Maps.compare_and_change: _compare_and_change,
 }
 """The commands whose replies the model checks, each with the function that computes its effect."""
 
@@ -160,7 +165,33 @@ class MapModel:
             raise Violation(
                 "map reply", f"entry {index} ({command.name} of {name!r}) answers {results}, expected {expected}"
             )
-        self.change(index, {(name, key): value for key, value in effect.changes.items()})
+        changes = {(name, key): value for key, value in effect.changes.items()}
+        if command is Maps.compare_and_change:
+            self._check_not_ephemeral(index, changes)
+        self.change(index, changes)
+
+    def apply_writes(self, index: int, writes: Sequence[Sequence[Any]]) -> None:
+        """Update the model with the writes of a transaction or batch that has committed."""
+        changes: dict[MapKey, bytes | None] = {}
+        kept_owners: dict[MapKey, int] = {}
+        for number, name, key, *arguments in writes:
+            if number not in (Maps.put_key.number, Maps.change_key.number, Maps.delete_key.number):
+                continue
+            place = (name, key)
+            if number == Maps.change_key.number:
+                self._check_not_ephemeral(index, [place])
+            changes[place] = arguments[0] if arguments else None
+            kept_owners.pop(place, None)
+            keeps_expiry = number == Maps.put_key.number and arguments[2]
+            if keeps_expiry and place in self._owners:
+                kept_owners[place] = self._owners[place]
+        self.change(index, changes)
+        self._owners.update(kept_owners)
+
+    def _check_not_ephemeral(self, index: int, places: Iterable[MapKey]) -> None:
+        for place in places:
+            if place in self._owners:
+                raise Violation("lifetime", f"entry {index} has made the ephemeral key {place} permanent")
 
     def _follow_ephemeral_key(self, index: int, session: int, arguments: list[Any]) -> None:
         """Set the key of a `put_expiring` that has no ttl, so that it is deleted when `session` ends."""

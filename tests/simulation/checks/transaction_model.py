@@ -237,12 +237,7 @@ class TransactionModel:
                 wrong = "it names another entry"
             if wrong:
                 raise Violation("decision", f"{what}, but {wrong}")
-            chosen = otherwise if branch else writes
-            changes = {}
-            for number, name, key, *value in chosen:
-                if number in (Maps.put_key.number, Maps.delete_key.number):
-                    changes[name, key] = value[0] if value else None
-            self.contents.change(index, changes)
+            self.contents.apply_writes(index, otherwise if branch else writes)
         elif status == TxStatus.ABORTED:
             pending = sum(bool(d.pending) for d in self.all.values())
             is_right = {

@@ -12,12 +12,14 @@ from collections.abc import Callable
 
 from tests.support.frozen_logs.every_command import every_command
 from tests.support.frozen_logs.files import FIXTURES
+from tests.support.frozen_logs.lifetimes import lifetimes
 from tests.support.frozen_logs.recorder import Recorder
 from tests.support.frozen_logs.tokens_and_pools import tokens_and_pools
 
 SCENARIOS: dict[str, Callable[[Recorder], None]] = {
     "format-1-every-command.txt": every_command,  # recorded with 0.7.0
     "format-1-tokens-and-pools.txt": tokens_and_pools,
+    "format-1-lifetimes.txt": lifetimes,
 }
 
 

@@ -120,6 +120,7 @@ SITUATIONS: dict[str, Situation] = {
     "many keys are updated": lambda s: (s.quiet, Maps.update.encode(b"many", {b"%d" % n: b"u" for n in range(3, 9)})),
     "a map is cleared": lambda s: (s.quiet, Maps.clear.encode(b"many")),
     "a key is swapped": lambda s: (s.quiet, Maps.compare_and_set.encode(b"many", b"2", b"v", b"w")),
+    "a key is changed": lambda s: (s.quiet, Maps.compare_and_change.encode(b"many", b"2", b"v", b"w")),
     "the last key of a map is swapped for none": lambda s: (
         s.quiet,
         Maps.compare_and_set.encode(b"single", b"k", b"v", None),
@@ -146,6 +147,7 @@ SITUATIONS: dict[str, Situation] = {
             writes=[
                 Maps.delete_key.part(b"single", b"k"),
                 Maps.put_key.part(b"many", b"k", b"v"),
+                Maps.change_key.part(b"many", b"changed", b"v"),
                 Locks.give_back.part(b"door", 1),
             ],
         ),

@@ -111,6 +111,7 @@ SOMETIMES: Final[dict[str, str]] = {
     "id_workers_exhausted": "all workers of a layout were leased, and a process got none",
     "ids_minted_without_quorum": "ids were minted while most members were down",
     "increment_refused": "two processes incremented the same number, and one was refused",
+    "change_of_expiring_key_refused": "a change of a value was refused because its key was ephemeral",
     "key_expired": "the history of a key showed that it had expired",
     "leadership_transferred": "an operator had the leadership transferred",
     "lock_broken": "a holder confirmed that its lock was broken",

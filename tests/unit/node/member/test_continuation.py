@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import pytest
 
+from coordlib.errors import UpgradeNeeded
 from coordlib.machine.ids import IdWindows
 from coordlib.machine.locks import Locks
 from coordlib.machine.machine import Machine
 from coordlib.machine.maps import LEASES_MAP, Maps
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.sessions import Sessions
+from coordlib.machine.transactions import Transactions
 from coordlib.node.process.restore import skip_ahead
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import RequestKind
@@ -121,3 +123,20 @@ def test_an_old_state_continues_above_the_later_one_whether_it_is_put_back_or_re
     restored = restore(old)
     skip_ahead(restored, DATE_MS + 10**9 + 2)
     assert is_above(tokens_of(restored, None), put_back)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        Maps.compare_and_change.encode(b"m", b"k", b"1", b"2"),
+        Transactions.decide.encode(b"", otherwise=[Maps.change_key.part(b"m", b"k", b"2")]),
+    ],
+)
+def test_changes_of_values_wait_for_the_continuation_even_if_no_older_member_is_known(command: bytes) -> None:
+    with World(1) as world:
+        member = world.start_member("n1", bootstrap=True)
+        driver = MachineDriver()
+        with pytest.raises(UpgradeNeeded):
+            member.kernel.profiles.check_known(driver.machine, command)
+        driver.run(0, Locks.continue_tokens.encode(DATE_MS))
+        member.kernel.profiles.check_known(driver.machine, command)
