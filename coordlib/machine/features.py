@@ -15,7 +15,6 @@ from typing import Final, NamedTuple
 
 from coordlib.machine.commands import COMMANDS, CONDITIONS, WRITES, Part, decode_command
 from coordlib.machine.limits import Limits
-from coordlib.machine.maps import Maps
 
 __all__ = ["UNKNOWN_TO_0_7", "Feature", "known_features", "needed_features"]
 
@@ -33,10 +32,8 @@ class Feature(NamedTuple):
     number: int  # unique only among the features of the same sort
 
 
-UNKNOWN_TO_0_7: Final = frozenset(
-    [Feature(_COMMAND, Maps.compare_and_change.number), Feature(_WRITE, Maps.change_key.number)]
-)
-"""The features that clients use in ordinary calls, although a member of 0.7.0 would stop at them."""
+UNKNOWN_TO_0_7: Final = frozenset([Feature(_COMMAND, 46), Feature(_WRITE, 5)])
+"""`Maps.compare_and_change` and `Maps.change_key`, which ordinary calls use although 0.7.0 would stop at them."""
 
 
 def known_features() -> frozenset[Feature]:
