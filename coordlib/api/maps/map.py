@@ -239,18 +239,20 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
                 logged and the watch continues. While no member is reachable, the watch logs a warning and waits.
                 If it cannot begin within `request_timeout` (at most 10 seconds), or an earlier watch is still waiting
                 after that time, this method returns anyway. Unless `since` is given, the watch then begins with a
-                reload when the cluster answers. See docs/guide/lifecycle.md#starting.
+                reload when the cluster answers. See docs/guide/lifecycle.md#starting. Each call has its own context.
             on_reload: A function to call if changes have been dropped from the history before `on_change` received
                 them. The watch logs a warning, calls this function, and reloads the map. `on_change` then receives
-                every current key, and a removal for each previously reported key that no longer exists. These changes
-                have no `previous`, and carry the time of the reload. Use this callback to discard keys that you
-                obtained from another source.
+                every current key, and a removal for each missing key that it has received or that existed when the
+                watch began. These changes have no `previous`, and carry the time of the reload. If `since` is already
+                beyond the history, the keys that existed then are unknown, so this function must discard them.
 
         Returns:
             The watch, which runs until you call its `close()` method or leave its `with` block.
 
         Raises:
             UsageError: `since` is in the future. A watch that had to wait for the cluster logs this, and stops.
+            RevisionCompacted: `since` is beyond the history, and a watch of several keys has `on_change` but no
+                `on_reload`. A watch that had to wait for the cluster logs this, and reloads.
             NoQuorum: The cluster did not answer. With `on_change`, this is only raised if a setting seems to be wrong.
         """
         return Watch(*self._watch_arguments(key, prefix, since))._set_up(on_change, on_reload)
