@@ -35,6 +35,7 @@ from coordlib.errors import RemoteProtocolError
 __all__ = [
     "ARRAY",
     "BYTES",
+    "LEAF_SIZES",
     "MALFORMED",
     "MAP",
     "TAG",
@@ -287,6 +288,9 @@ def _shortcut(first_byte: int) -> tuple[int, int]:
 
 _SHORTCUTS = [_shortcut(first_byte) for first_byte in range(256)]
 """The result of `_shortcut` for each byte, which lets `measure` skip most items without a function call."""
+
+LEAF_SIZES = [0 if children else distance for distance, children in _SHORTCUTS]
+"""The size of an item by its first byte, or 0 if that byte does not give the size."""
 
 
 class Shape(NamedTuple):

@@ -6,7 +6,8 @@ The encoding of the application's keys and values as bytes.
   built-in types with `converters`, which are built from the type annotations that `hints` inspects.
   `plain_types` converts types such as int, and `models` converts the classes of pydantic and msgspec.
   `texts` converts the values that are stored as text, and `equality` checks that a value comes back unchanged.
-* `fields` finds the objects in a stored value, for `renames`, which handles renamed fields, and for `unions`.
+* `fields` lists the stored fields of a class, and `records` finds the objects in a stored value. They serve `renames`,
+  which handles renamed fields, and `unions`.
 * `calls` encodes the arguments and results of services, with `marks`, and checks their `constraints`.
 * `descriptions` describes a type, so that a change of it can be noticed.
 * `values` is the base class of maps, which chooses between those two encodings and the application's own codec.

@@ -16,27 +16,35 @@ if they are the default, because `cents=0` or `notify=False` is usually an instr
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import MISSING
 from decimal import Decimal
 from functools import cache, cached_property
+from types import NoneType
 from typing import Any, Final, Literal, get_origin
 
 from coordlib.api.encoding.codec import check_value, decode_value, encode_value
 from coordlib.api.encoding.constraints import checker_for
 from coordlib.api.encoding.equality import check_equal
-from coordlib.api.encoding.fields import Record, has_translated_fields, is_model, objects, records, stored_fields
-from coordlib.api.encoding.hints import field_names
+from coordlib.api.encoding.fields import (
+    classes_in,
+    has_fields,
+    has_translated_fields,
+    is_model,
+    reachable,
+    stored_fields,
+    stored_hints,
+)
 from coordlib.api.encoding.marks import Mark, Marks, read_marks
 from coordlib.api.encoding.models import dump_model
+from coordlib.api.encoding.records import Record, objects, place_of, records
 from coordlib.api.encoding.unfit import Unfit, call_or_refuse
 from coordlib.api.encoding.value_types import TypedCodec
 
 __all__ = ["CallCodec"]
 
 _NUMBERS: Final = (bool, int, float, Decimal)
-_NOTHING: Final[tuple[object, ...]] = (None, "", b"", [], (), {})
+_EMPTIABLE: Final = (NoneType, str, bytes, list, tuple, dict)
 
 
 class CallCodec(TypedCodec):
@@ -51,91 +59,117 @@ class CallCodec(TypedCodec):
         super().__init__(value_type, root)
         self._parameter_type = parameter_type
 
+    @cached_property
+    def _has_models(self) -> bool:
+        return any(map(is_model, classes_in(self.value_type)))
+
+    @cached_property
+    def _check_constraints(self) -> Callable[[Any], object] | None:
+        return checker_for(self._parameter_type)
+
     def _encode(self, value: Any, source: bytes | None) -> bytes:
         plain = self._store_in_order(value)
         data = encode_value(plain, self.root, keeps_order=True, marks=self._marks_of(value, plain))
-        check_equal(value, self.decode(data))
+        try:
+            self._check_round_trip(value, data)  # without the marks, which take time and rarely matter here
+        except Unfit:
+            check_equal(value, self.decode(data))  # a validator may accept a field only while it is unset
         return data
 
-    def decode(self, data: bytes) -> Any:
-        """Decode a value. Raise `Unfit` if the data does not match the type."""
-        plain = decode_value(data)
-        return self._receive(plain, read_marks(data, plain) if self.has_classes else {})
+    def _marks_of(self, value: Any, plain: Any) -> Marks:
+        marks: Marks = {}
+        is_argument = self._parameter_type is not None
+        if self._has_models or (is_argument and self.has_classes):
+            for part, record in objects(value, plain):
+                if type(record) is dict and has_fields(type(part)):
+                    marks[id(record)] = _field_marks(part, record, is_argument=is_argument)
+        return marks
 
-    def accept(self, plain: Any, marks: Marks) -> Any:
-        """Restore an argument in the host. Raise `Unfit` if the method must not run with it."""
+    def decode(self, data: bytes) -> Any:
+        """Decode a result. Raise `Unfit` if the data does not match the type."""
+        plain = decode_value(data)
+        return self._receive(plain, data, read_marks(data, plain) if self._has_models else {})
+
+    def accept(self, plain: Any, payload: bytes, marks: Marks) -> Any:
+        """Restore an argument that the host has decoded from `payload`. Raise `Unfit` if the method must not run."""
         check_value(plain)  # a hostile caller could send a NaN, for example
-        value = self._receive(plain, marks)
+        value = self._receive(plain, payload, marks)
         if self.has_classes:
             _check_no_field_is_dropped(self.value_type, value, plain, marks)
         if self._check_constraints is not None:
             self._check_constraints(value)
         return value
 
-    @cached_property
-    def _check_constraints(self) -> Callable[[Any], object] | None:
-        return checker_for(self._parameter_type)
-
-    def _marks_of(self, value: Any, plain: Any) -> Marks:
-        marks: Marks = {}
-        is_argument = self._parameter_type is not None
-        if self.has_classes:
-            for part, record, _ in objects(value, plain):
-                if type(record) is dict and field_names(type(part)) is not None:
-                    marks[id(record)] = dict(_field_marks(part, record, is_argument=is_argument))
-        return marks
-
-    def _receive(self, plain: Any, marks: Marks) -> Any:
+    def _receive(self, plain: Any, data: bytes, marks: Marks) -> Any:
         """Restore a value, and keep the unset fields of its models unset."""
-        if not self.has_classes or not any(Mark.UNSET in names.values() for names in marks.values()):
-            return self.restore(plain)
+        self._apply_aliases(plain, data, marks)
+        unset = {key for key, names in marks.items() if Mark.UNSET in names.values()}  # the records that have some
+        if not unset or not self._has_models:
+            return self._build(plain)
+        # A field that can be removed is unset even for a validator. The others have to be unset afterwards.
         for record in records(self.value_type, plain):
-            if is_model(record.kind) and id(record.stored) in marks:
-                _prepare_unset_fields(record, marks[id(record.stored)])
-        value = self.restore(plain)
-        for part, stored, _ in objects(value, plain):
-            if is_model(type(part)) and type(stored) is dict:
-                own_marks = marks.get(id(stored), {})
-                part.model_fields_set.difference_update(name for name in own_marks if own_marks[name] is Mark.UNSET)
+            key = id(record.stored)
+            if key in unset and is_model(record.kind) and _remove_defaults(record, marks[key]):
+                unset.remove(key)
+        value = self._build(plain)
+        for part, stored in objects(value, plain) if unset else ():
+            if id(stored) in unset and is_model(type(part)):
+                own_marks = marks[id(stored)]
+                part.model_fields_set.difference_update(name for name in stored if own_marks.get(name) is Mark.UNSET)
         return value
 
 
-def _prepare_unset_fields(record: Record, marks: dict[str, Mark]) -> None:
-    """Remove the unset fields that a model's own defaults provide, so that its validators see them as unset too."""
+# --- how fields got their values --------------------------------------------------------------------------
+
+
+def _remove_defaults(record: Record, marks: dict[str, Mark]) -> bool:
+    """Remove the unset fields that a model's own defaults provide. Return True if there are no others."""
     stored = record.stored
-    for name, field in stored_fields(record.kind).items():
-        aliases = field.aliases and [str(path[0]) for path in field.aliases if path[0] in stored]
-        if aliases:  # the field must stay, or the value of the alias would take its place
-            if name not in stored and marks.get(aliases[0]) is Mark.UNSET:
-                marks[name] = Mark.UNSET
-        elif marks.get(name) is Mark.UNSET and _is_same(stored.get(name, MISSING), field.default):
-            # The class of a union is chosen by the fields that the record has, and a `Literal` may be a discriminator.
-            is_needed = record.is_in_union or get_origin(record.kind.model_fields[name].annotation) is Literal
-            if not is_needed:
-                del stored[name]
+    if record.is_in_union:  # whose class is chosen by the fields that the record has
+        return False
+    defaults = _simple_defaults(record.kind)
+    removed = {}
+    for name, mark in marks.items():
+        if mark is Mark.UNSET and name in defaults and _is_same(stored[name], defaults[name]):
+            removed[name] = stored.pop(name)
+    if stored and stored_fields(record.kind).keys().isdisjoint(stored):
+        stored.update(removed)  # `X | None` would refuse a record that has only unknown fields (see `unions`)
+        return False
+    return len(removed) == len(marks)
 
 
 def _is_same(one: Any, other: Any) -> bool:
-    """Return True if two values cannot be told apart. Only simple values qualify, because 1 equals 1.0 and True."""
-    return type(one) is type(other) and (type(one) in (bool, int, float, str) or one in _NOTHING) and one == other
+    return type(one) is type(other) and one == other  # 1 equals 1.0 and True
 
 
-def _field_marks(value: Any, record: dict[str, Any], *, is_argument: bool) -> Iterator[tuple[str, Mark]]:
-    """Yield the marks for the fields of the object `value`, whose stored form is `record`."""
+@cache
+def _simple_defaults(kind: Any) -> dict[str, Any]:
+    """Return the defaults of a model that have no parts, apart from each `Literal`, which may be a discriminator."""
+    hints = stored_hints(kind, ())
+    return {
+        name: field.default
+        for name, field in stored_fields(kind).items()
+        if type(field.default) in (bool, int, float, str) or (type(field.default) in _EMPTIABLE and not field.default)
+        if get_origin(hints[name]) is not Literal
+    }
+
+
+def _field_marks(value: Any, record: dict[str, Any], *, is_argument: bool) -> dict[str, Mark]:
+    """Return the marks for the fields of the object `value`, whose stored form is `record`."""
     kind: Any = type(value)
-    fields_set = value.model_fields_set if is_model(kind) else None
-    for name, field in stored_fields(kind).items():
-        if name not in record:
-            continue
-        if fields_set is not None and name not in fields_set:
-            yield name, Mark.UNSET
-        elif is_argument and not field.is_required and not record[name]:
-            is_default = getattr(value, field.attribute, None) == _default_of(kind, name)
-            if type(record[name]) in _NUMBERS:
-                if is_default:
-                    yield name, Mark.DEFAULT
-            elif not is_default:
-                yield name, Mark.CHOSEN
+    declared = stored_fields(kind)
+    fields_set = value.model_fields_set if is_model(kind) else declared
+    marks = {name: Mark.UNSET for name in declared if name not in fields_set}
+    if is_argument:
+        for name, part in record.items():
+            if part or name in marks or name not in declared or declared[name].is_required:
+                continue
+            is_default = getattr(value, declared[name].attribute, None) == _default_of(kind, name)
+            if is_default and type(part) in _NUMBERS:
+                marks[name] = Mark.DEFAULT
+            elif not is_default and type(part) not in _NUMBERS:
+                marks[name] = Mark.CHOSEN
+    return marks
 
 
 @cache
@@ -148,35 +182,40 @@ def _default_of(kind: Any, name: str) -> Any:
     return field.default
 
 
+# --- unknown fields ---------------------------------------------------------------------------------------
+
+
 def _check_no_field_is_dropped(kind: Any, value: Any, plain: Any, marks: Marks) -> None:
     """Raise `Unfit` if `plain` has a field that is not empty, and that is missing from the restored `value`."""
-    visited = set()
-    has_sets = False
-    for part, stored, place in objects(value, plain):
-        visited.add(id(stored))
-        if isinstance(part, set | frozenset):
-            has_sets = True
-        elif type(stored) is dict:
-            own_marks = marks.get(id(stored), {})
-            _check_empty(_dropped_fields(part, stored, own_marks), own_marks, place)
-        else:  # the fields are stored by position
-            extra = list(enumerate(stored))[len(stored_fields(type(part))) :]
-            _check_empty(dict(extra), {}, place)
-    if has_sets:  # the records in a set can only be found through their annotation
-        for record in records(kind, plain):
-            if id(record.stored) not in visited:
-                _check_empty(_undeclared(record.kind, record.stored), marks.get(id(record.stored), {}), record.place)
+    found = list(objects(value, plain))
+    dropped = [(stored, _dropped_fields(part, stored, marks)) for part, stored in found if has_fields(type(part))]
+    shrunken = [(part, stored) for part, stored in found if type(part) is dict and part.keys() < stored.keys()]
+    # A TypedDict drops the keys that it does not declare. Any other dict has lost them to a validator, on purpose.
+    if shrunken and any(hasattr(get_origin(part) or part, "__required_keys__") for part in reachable(kind)):
+        dropped += [(stored, {key: stored[key] for key in stored if key not in part}) for part, stored in shrunken]
+    if any(type(part) in (set, frozenset) for part, _ in found):  # their records are found only by the annotation
+        visited = {id(stored) for _, stored in found}
+        in_sets = [record for record in records(kind, plain) if id(record.stored) not in visited]
+        dropped += [(record.stored, _undeclared(record.kind, record.stored)) for record in in_sets]
+    for stored, fields in dropped:
+        for name, part in fields.items():
+            if not _is_empty(part, marks.get(id(stored), {}).get(name)):
+                raise Unfit(
+                    f"it has the field {name!r:.50}, which the host's class does not declare. Deploy the host first",
+                    place_of(stored, plain),
+                )
 
 
-def _dropped_fields(value: Any, record: dict[str, Any], marks: dict[str, Mark]) -> dict[str, Any]:
-    if field_names(type(value)) is None:  # a dict, which has lost keys only if it is a TypedDict
-        has_lost_keys = value.keys() < record.keys()
-        return {name: part for name, part in record.items() if name not in value} if has_lost_keys else {}
-    unknown = _undeclared(type(value), record)
-    if not unknown or has_translated_fields(value, {*record, *marks}):
+def _dropped_fields(value: Any, stored: Any, marks: Marks) -> dict[Any, Any]:
+    kind: Any = type(value)
+    if type(stored) is not dict:  # the fields are stored by position, unless a serializer has chosen that form
+        is_by_position = isinstance(value, tuple) or hasattr(kind, "__struct_fields__")
+        return dict(list(enumerate(stored))[len(stored_fields(kind)) :]) if is_by_position else {}
+    unknown = _undeclared(kind, stored)
+    if not unknown or has_translated_fields(value, {*stored, *marks.get(id(stored), ())}):
         return {}
-    if is_model(type(value)) and type(value).__pydantic_decorators__.model_serializers:  # which may add fields
-        dumped = call_or_refuse(type(value).__name__, dump_model, value)
+    if is_model(kind) and kind.__pydantic_decorators__.model_serializers:  # which may add fields
+        dumped = call_or_refuse(kind.__name__, dump_model, value)
         return {name: part for name, part in unknown.items() if type(dumped) is not dict or name not in dumped}
     return unknown
 
@@ -190,14 +229,7 @@ def _undeclared(kind: Any, record: dict[str, Any]) -> dict[str, Any]:
     return {name: part for name, part in record.items() if name not in known}
 
 
-def _check_empty(unknown: dict[Any, Any], marks: dict[str, Mark], place: str) -> None:
-    for name, part in unknown.items():
-        if type(part) in _NUMBERS:
-            is_empty = not part and marks.get(name) in (Mark.DEFAULT, Mark.UNSET)
-        else:
-            is_empty = part in _NOTHING and marks.get(name) is not Mark.CHOSEN
-        if not is_empty:
-            raise Unfit(
-                f"it has the field {name!r:.50}, which the host's class does not declare. Deploy the host first",
-                place,
-            )
+def _is_empty(part: Any, mark: Mark | None) -> bool:
+    if type(part) in _NUMBERS:
+        return not part and mark in (Mark.DEFAULT, Mark.UNSET)
+    return not part and mark is not Mark.CHOSEN

@@ -79,7 +79,7 @@ def encode_value(value: Any, root: str = "value", *, keeps_order: bool = False, 
     Args:
         root: The name of the value in error messages, as in "value['lines'][3] cannot be stored".
         keeps_order: If True, the keys of dicts are not sorted, which is the only difference in the result.
-        marks: The marks for the keys of dicts, which need `keeps_order`.
+        marks: For a call, the marks for the keys of dicts. They need `keeps_order`, and do not count towards the size.
 
     Raises:
         UsageError: Part of the value cannot be stored, or its encoding is longer than 1 MiB.
@@ -91,19 +91,26 @@ def encode_value(value: Any, root: str = "value", *, keeps_order: bool = False, 
         raise unfit.refusal(root) from None
     data = walker.encode(converted)
     if len(data) > VALUE_SIZE_BYTES_MAX:
-        raise too_large("the value", "value_size_bytes_max", VALUE_SIZE_BYTES_MAX, len(data))
+        if marks is None:
+            raise too_large("the value", "value_size_bytes_max", VALUE_SIZE_BYTES_MAX, len(data))
+        # Check the size without marks. They add at most 8 bytes to a field of at least 3, and a message holds 4 MiB.
+        encode_value(decode_value(data), root)
     return data
 
 
-def decode_value(data: bytes) -> Any:
+def decode_value(data: bytes, *, is_trusted: bool = False) -> Any:
     """
     Decode a value. The time taken is proportional to the size of `data`, even if a hostile client wrote it.
+
+    Args:
+        is_trusted: True if this process has just encoded `data`, which saves the scan for hostile keys.
 
     Raises:
         CBORError: `data` was not produced by `encode_value`.
     """
+    decode = cbor.decode if is_trusted else cbor.decode_untrusted
     # The CBOR can be nested more deeply than the value. For example, a tuple takes two levels: a tag and an array.
-    return cbor.decode_untrusted(data, tags=TAG_DECODERS, depth_max=3 * DEPTH_MAX)
+    return decode(data, tags=TAG_DECODERS, depth_max=3 * DEPTH_MAX)
 
 
 CANONICAL: Final = Codec(encode_value, decode_value)
@@ -226,10 +233,7 @@ class _OrderedWalker(_ValueWalker):
         marks = self._marks.get(id(value))
         if not marks:
             return converted
-        return {
-            cbor.Encoded(encode_name(name, marks[name])) if name in marks else name: part
-            for name, part in converted.items()
-        }
+        return {encode_name(name, marks[name]) if name in marks else name: part for name, part in converted.items()}
 
 
 def _check_text(value: str) -> None:

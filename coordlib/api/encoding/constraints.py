@@ -19,7 +19,8 @@ from contextlib import suppress
 from functools import cache, partial
 from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin, is_typeddict
 
-from coordlib.api.encoding.hints import field_names, field_types, resolve, split_annotated
+from coordlib.api.encoding.fields import has_fields, stored_fields
+from coordlib.api.encoding.hints import field_types, resolve, split_annotated
 from coordlib.api.encoding.plain_types import PLAIN_TYPES
 from coordlib.api.encoding.unfit import Unfit, call_or_refuse
 from coordlib.errors import UsageError
@@ -73,7 +74,7 @@ def _has_constraints(kind: Any, seen: list[Any]) -> bool:
 def _field_hints(kind: Any) -> dict[str, Any]:
     """Return the annotations of the fields of `kind`, unless it has none or pydantic has already checked them."""
     origin = get_origin(kind) or kind
-    if not isinstance(origin, type) or field_names(origin) is None or hasattr(origin, "__pydantic_fields__"):
+    if not has_fields(origin) or hasattr(origin, "__pydantic_fields__"):
         return {}
     return field_types.__wrapped__(origin, get_args(kind), include_extras=True)  # metadata may be unhashable
 
@@ -105,7 +106,8 @@ def _parts_checker(kind: Any) -> Checker:
     if origin is Union:
         return partial(_check_union, [(_matcher(option), _checker(option)) for option in arguments])
     if hints := _field_hints(kind):
-        return partial(_check_fields, {name: _checker(hint) for name, hint in hints.items()})
+        defaults = {field.attribute: field.default for field in stored_fields(origin).values()}
+        return partial(_check_fields, {name: _checker(hint) for name, hint in hints.items()}, defaults)
     if not isinstance(origin, type) or not issubclass(origin, Collection) or not arguments:
         return lambda _: None
     return partial(_check_items, [_checker(argument) for argument in arguments if argument is not ...])
@@ -137,28 +139,30 @@ def _check_union(options: list[tuple[Callable[[Any], bool], Checker]], value: An
         raise refusal
 
 
-def _check_fields(checkers: dict[str, Checker], value: Any) -> None:
+def _check_fields(checkers: dict[str, Checker], defaults: dict[str, Any], value: Any) -> None:
     for name, check in checkers.items():
         part = value.get(name) if isinstance(value, dict) else getattr(value, name, None)
-        _check_part(check, part, f".{name}")
+        # Like pydantic and msgspec, trust a class's own default.
+        if type(part) is not type(defaults[name]) or part != defaults[name]:
+            _check_part(check, part, ".{}", name)
 
 
 def _check_items(checkers: list[Checker], value: Any) -> None:
     """Check a dict's keys and values, or a collection's items, which have either one checker each or one for all."""
     if isinstance(value, Mapping):
         for key, item in value.items():
-            _check_part(checkers[0], key, f"[{key!r:.50}]")
-            _check_part(checkers[-1], item, f"[{key!r:.50}]")
+            _check_part(checkers[0], key, "[{!r:.50}]", key)
+            _check_part(checkers[-1], item, "[{!r:.50}]", key)
     else:
         for index, item in enumerate(value):
-            _check_part(checkers[index % len(checkers)], item, f"[{index}]")
+            _check_part(checkers[index % len(checkers)], item, "[{}]", index)
 
 
-def _check_part(check: Checker, part: Any, step: str) -> None:
+def _check_part(check: Checker, part: Any, step_format: str, key: Any) -> None:
     try:
         check(part)
     except Unfit as unfit:
-        unfit.path.append(step)
+        unfit.path.append(step_format.format(key))
         raise
 
 

@@ -1,38 +1,27 @@
-"""
-The fields of the application's classes as they are stored, in the same terms for each kind of class.
-
-A *record* is a dict in a stored value that stands for an instance of a class with fields. `records` finds them by
-following the annotations, before the value is restored, and `objects` pairs them with the instances afterwards.
-"""
+"""The fields of the application's classes as they are stored, in the same terms for each kind of class."""
 
 from __future__ import annotations
 
-import math
 import sys
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import MISSING, Field, fields
-from functools import cache, partial
-from itertools import repeat
-from types import NoneType
-from typing import Any, Final, Literal, NamedTuple, NotRequired, Union, get_args, get_origin
+from functools import cache
+from typing import Any, Literal, NamedTuple, NotRequired, get_args, get_origin
 
-from coordlib.api.encoding.hints import field_names, field_types, resolve
+from coordlib.api.encoding.hints import field_names, field_types, is_alias, target_of, unwrap
 from coordlib.errors import UsageError
 
 __all__ = [
-    "Record",
     "StoredField",
+    "classes_in",
+    "has_fields",
     "has_translated_fields",
     "is_model",
-    "objects",
     "reachable",
-    "records",
     "stored_fields",
+    "stored_hints",
 ]
-
-_CONTAINERS: Final = (dict, list, tuple)
 
 
 class StoredField(NamedTuple):
@@ -43,6 +32,11 @@ class StoredField(NamedTuple):
     default: Any = MISSING
     default_factory: Callable[..., Any] | None = None
     aliases: tuple[tuple[str | int, ...], ...] = ()  # pydantic's other places for the field, each as a path of keys
+
+
+def has_fields(kind: Any) -> bool:
+    """Return True if `kind` is a class with fields."""
+    return isinstance(kind, type) and field_names(kind) is not None
 
 
 def is_model(kind: Any) -> bool:
@@ -108,7 +102,7 @@ def _struct_fields(kind: Any) -> dict[str, StoredField]:
 
 
 @cache
-def _stored_hints(kind: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
+def stored_hints(kind: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
     """Return the type of each field by its stored name. If `kind` is generic, `arguments` are its type arguments."""
     if is_model(kind):
         return {name: info.annotation for name, info in _model_fields(kind).items()}
@@ -122,151 +116,30 @@ def _stored_hints(kind: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
     return declared
 
 
-def _split(kind: Any) -> tuple[Any, tuple[Any, ...]]:
-    """Return the origin and the arguments of the type that `kind` stands for."""
-    if isinstance(kind, type) and kind is not object:
-        return kind, ()
-    kind = resolve(kind)
-    return get_origin(kind) or kind, get_args(kind)
-
-
-def _has_fields(kind: Any) -> bool:
-    return isinstance(kind, type) and field_names(kind) is not None
-
-
-def _is_root_model(kind: Any) -> bool:
-    """Return True for pydantic's `RootModel`, which is stored as its only field and not as a record."""
-    return getattr(kind, "__pydantic_root_model__", False)
-
-
-def reachable(kind: Any) -> list[Any]:
-    """Return `kind` and the types of all its parts, at any depth."""
-    found: list[Any] = []
-    pending = [kind]
+def reachable(*kinds: Any) -> list[Any]:
+    """Return `kinds` and the types of all their parts, at any depth."""
+    found = []
+    expanded = set()  # a type can refer to itself only through a class or an alias
+    pending = list(kinds)
     while pending:
-        try:
-            kind = resolve(pending.pop())
-        except UsageError:  # a converter reports this if a value needs the type
-            continue
+        kind = unwrap(pending.pop())
         origin = get_origin(kind) or kind
-        if kind not in found and origin is not Literal:
+        if has_fields(origin) or is_alias(kind):
+            if kind in expanded:
+                continue
+            expanded.add(kind)
+        if is_alias(kind):
+            with suppress(UsageError):  # a converter reports this if a value needs the type
+                pending.append(target_of(kind))
+        elif origin is not Literal:
             found.append(kind)
-            pending += _stored_hints(origin, get_args(kind)).values() if _has_fields(origin) else get_args(kind)
+            pending += stored_hints(origin, get_args(kind)).values() if has_fields(origin) else get_args(kind)
     return found
 
 
-# --- before a value is restored ---------------------------------------------------------------------------
-
-
-class Record(NamedTuple):
-    kind: Any
-    stored: dict[str, Any]
-    place: str  # such as "['lines'][0]", or "" for the whole value
-    # Expressions that lead to all such records. Each but the last is iterated, and the next begins with its item.
-    path: tuple[str, ...]
-    is_in_union: bool  # at any depth; `X | None` does not count
-
-
-def records(
-    kind: Any, stored: Any, place: str = "", path: tuple[str, ...] = ("",), *, is_in_union: bool = False
-) -> Iterator[Record]:
-    """Yield the records in a stored value of type `kind`. The caller may change each before its fields are visited."""
-    if type(stored) not in _CONTAINERS:
-        return
-
-    def extended(step: str) -> tuple[str, ...]:
-        return (*path[:-1], path[-1] + step)
-
-    origin, arguments = _split(kind)
-    is_choice = origin is Union and len(arguments) - (NoneType in arguments) > 1
-    visit = partial(records, is_in_union=is_in_union or is_choice)
-    if origin is Union:
-        # Like a converter, assume the class whose fields match most closely.
-        yield from visit(min(arguments, key=partial(_mismatch, stored)), stored, place, path)
-    elif _is_root_model(origin):
-        yield from visit(_stored_hints(origin, ())["root"], stored, place, path)
-    elif _has_fields(origin):
-        hints = _stored_hints(origin, arguments)
-        if type(stored) is dict:
-            yield Record(origin, stored, place, path, is_in_union)
-            for name, hint in hints.items():
-                if type(stored.get(name)) in _CONTAINERS:
-                    yield from visit(hint, stored[name], f"{place}[{name!r}]", extended(f".get({name!r}, {{}})"))
-        else:  # pydantic and msgspec store a named tuple by position
-            for index, (hint, item) in enumerate(zip(hints.values(), stored, strict=False)):
-                yield from visit(hint, item, f"{place}[{index}]", extended(f"[{index}]"))
-    elif type(stored) is dict and len(arguments) == 2:
-        for key, item in stored.items():
-            yield from visit(arguments[1], item, f"{place}[{key!r}]", (*extended(".values()"), ""))
-    elif type(stored) is not dict and arguments:
-        has_fixed_length = origin is tuple and arguments[-1] is not ...
-        item_hints = arguments if has_fixed_length else repeat(arguments[0])
-        for index, (hint, item) in enumerate(zip(item_hints, stored, strict=False)):
-            item_path = extended(f"[{index}]") if has_fixed_length else (*path, "")
-            yield from visit(hint, item, f"{place}[{index}]", item_path)
-
-
-def _mismatch(stored: Any, option: Any) -> tuple[float, ...]:
-    """Return a key that sorts the types of a union by how closely they match `stored`, or a list's first item."""
-    origin, arguments = _split(option)
-    if origin is Union:
-        return min(_mismatch(stored, inner) for inner in arguments)
-    is_dict = origin in (dict, Mapping, MutableMapping)
-    if type(stored) is not dict:
-        if type(stored) in _CONTAINERS and stored and arguments and not is_dict and origin is not Literal:
-            return min(_mismatch(stored[0], arguments[0]), (sys.maxsize,))
-        return (math.inf,)
-    if is_dict or origin is Any or _is_root_model(origin):
-        return 0, 0, 0
-    if not _has_fields(origin):
-        return (math.inf,)
-    declared = stored_fields(origin)
-    wrong_literals = 0
-    for name, hint in _stored_hints(origin, arguments).items():
-        if get_origin(hint) is Literal and name in stored:
-            wrong_literals += stored[name] not in [getattr(member, "value", member) for member in get_args(hint)]
-    renamed = {path[0]: name for name, field in declared.items() for path in field.aliases if path[0] not in declared}
-    with_aliases = {renamed.get(name, name) for name in stored}
-    return wrong_literals, len(with_aliases ^ declared.keys()), len(stored.keys() ^ declared.keys())
-
-
-# --- after a value has been restored, or stored -----------------------------------------------------------
-
-
-def objects(value: Any, stored: Any, place: str = "") -> Iterator[tuple[Any, Any, str]]:
-    """
-    Yield (object, stored form, place) for each dict and each instance of a class with fields in `value`.
-
-    The dicts in `stored` must be in the order of those in `value`, if their keys have been converted. A set is yielded
-    instead of its items, whose order is lost. A part to which a serializer gave another shape is left out.
-    """
-    kind = type(value)
-    if type(stored) not in _CONTAINERS:
-        return
-    if _is_root_model(kind):
-        yield from objects(value.root, stored, place)
-        return
-    keys = stored.keys() if type(stored) is dict else range(len(stored))
-    nested = [key for key in keys if type(stored[key]) in _CONTAINERS]
-    parts: Mapping[Any, Any]
-    if field_names(kind) is not None:
-        yield value, stored, place
-        declared: Mapping[Any, StoredField] = stored_fields(kind)
-        if type(stored) is not dict:
-            declared = dict(enumerate(declared.values()))
-        parts = {key: getattr(value, declared[key].attribute, None) for key in nested if key in declared}
-    elif isinstance(value, Mapping) and type(stored) is dict:
-        yield value, stored, place
-        parts = value if value.keys() <= stored.keys() else dict(zip(keys, value.values(), strict=False))
-    elif isinstance(value, list | tuple | deque) and type(stored) is not dict and len(value) == len(stored):
-        parts = dict(enumerate(value))
-    else:
-        if isinstance(value, set | frozenset):
-            yield value, stored, place
-        return
-    for key in nested:
-        if key in parts:
-            yield from objects(parts[key], stored[key], f"{place}[{key!r:.50}]")
+def classes_in(kind: Any) -> list[Any]:
+    """Return the classes with fields that values of type `kind` may contain."""
+    return list(filter(has_fields, [get_origin(part) or part for part in reachable(kind)]))
 
 
 def has_translated_fields(value: Any, names: set[str]) -> bool:

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import re
 from enum import IntEnum
-from itertools import chain, repeat
+from functools import cache
+from itertools import repeat
 from typing import Any, Final
 
 from coordlib import cbor
@@ -30,26 +31,17 @@ type Marks = dict[int, dict[str, Mark]]
 """The marks in a stored form, by the `id` of a dict and the name of a field. Keep the dicts as long as the marks."""
 
 _NAME_SIZE_BYTES_MAX: Final = 255  # a longer name needs a wide head anyway
-_MARKED_HEAD: Final = re.compile(rb"[\x79-\x7b]\x00")
+_MARKED_HEAD: Final = re.compile(rb"\x79\x00.|\x7a\x00{3}.|\x7b\x00{7}.", re.DOTALL)  # ends with the length
 _MARKS: Final = {mark.value: mark for mark in Mark}
 
 
-def _size_of(first_byte: int) -> int:
-    """Return the size of an item if its first byte tells that, and otherwise 0."""
-    major, _, size = cbor.read_head(bytes([first_byte]), 0)
-    is_long_string = major in (cbor.BYTES, cbor.TEXT) and first_byte & 31 >= 24
-    return 0 if is_long_string or major in (cbor.ARRAY, cbor.MAP, cbor.TAG) else size
-
-
-_SIZES: Final = [_size_of(first_byte) for first_byte in range(256)]
-
-
-def encode_name(name: str, mark: Mark) -> bytes:
-    """Return the CBOR of a field's name with a mark."""
+@cache
+def encode_name(name: str, mark: Mark) -> cbor.Encoded:
+    """Return the CBOR of a declared field's name with a mark."""
     text = name.encode()
     if len(text) > _NAME_SIZE_BYTES_MAX:
-        return cbor.encode(name)
-    return bytes([mark]) + len(text).to_bytes(2 << (mark - Mark.DEFAULT)) + text
+        return cbor.Encoded(cbor.encode(name))
+    return cbor.Encoded(bytes([mark]) + len(text).to_bytes(2 << (mark - Mark.DEFAULT)) + text)
 
 
 def read_marks(data: bytes, decoded: Any) -> Marks:
@@ -62,21 +54,31 @@ def read_marks(data: bytes, decoded: Any) -> Marks:
 
 def _read_item(data: bytes, offset: int, decoded: Any, marks: Marks) -> int:
     """Add the marks in the item at `offset` to `marks`, and return the offset of the next item."""
-    first_byte = data[offset]
-    if size := _SIZES[first_byte]:
-        return offset + size
     major, count, offset = cbor.read_head(data, offset)
     if major == cbor.TAG:  # a tuple is a tagged array that begins with the name of the type
         return _read_item(data, offset, [None, *decoded] if type(decoded) is tuple else None, marks)
     if major == cbor.MAP and type(decoded) is dict:
-        for name, part in decoded.items():
-            mark = _MARKS.get(data[offset])
-            if mark is not None and data[offset + 1] == 0:
-                marks.setdefault(id(decoded), {})[name] = mark
+        return _read_fields(data, offset, decoded, marks)
+    if major in (cbor.ARRAY, cbor.MAP):
+        is_decoded = major == cbor.ARRAY and type(decoded) is list
+        for part in decoded if is_decoded else repeat(None, 2 * count if major == cbor.MAP else count):
+            size = cbor.LEAF_SIZES[data[offset]]
+            offset = offset + size if size else _read_item(data, offset, part, marks)
+    return offset
+
+
+def _read_fields(data: bytes, offset: int, decoded: dict[str, Any], marks: Marks) -> int:
+    own_marks = {}
+    for name, part in decoded.items():
+        if size := cbor.LEAF_SIZES[data[offset]]:
+            offset += size
+        elif head := _MARKED_HEAD.match(data, offset):
+            own_marks[name] = _MARKS[data[offset]]
+            offset = head.end() + head[0][-1]
+        else:
             offset = _read_item(data, offset, None, marks)
-            offset = _read_item(data, offset, part, marks)
-    elif major in (cbor.ARRAY, cbor.MAP):
-        parts = chain(decoded if type(decoded) is list else (), repeat(None))
-        for _ in range(2 * count if major == cbor.MAP else count):
-            offset = _read_item(data, offset, next(parts), marks)
+        size = cbor.LEAF_SIZES[data[offset]]
+        offset = offset + size if size else _read_item(data, offset, part, marks)
+    if own_marks:
+        marks[id(decoded)] = own_marks
     return offset

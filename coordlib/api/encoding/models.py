@@ -50,7 +50,7 @@ def _to_storable(value: Any) -> Any:
     if kind in PLAIN_TYPES:
         return value
     if kind is dict:
-        return {str(_to_storable(key)): _to_storable(part) for key, part in value.items()}
+        return {key if type(key) is str else str(_to_storable(key)): _to_storable(part) for key, part in value.items()}
     if kind in (list, tuple):
         return kind(map(_to_storable, value))
     if isinstance(value, set | frozenset):

@@ -11,33 +11,39 @@ the old name of the other, and a default would silently replace the stored value
 
 from __future__ import annotations
 
+import re
 from dataclasses import MISSING
-from typing import Any, NamedTuple, get_origin
+from typing import Any, NamedTuple
 
-from coordlib.api.encoding.fields import reachable, records, stored_fields
+from coordlib.api.encoding.fields import classes_in, stored_fields
+from coordlib.api.encoding.marks import Marks
+from coordlib.api.encoding.records import Path, place_of, records
 from coordlib.errors import UsageError
 
-__all__ = ["Rename", "apply_aliases", "find_rename", "has_aliases"]
+__all__ = ["Rename", "alias_pattern", "apply_aliases", "find_rename"]
 
 
-def has_aliases(kind: Any) -> bool:
-    """Return True if any class in values of type `kind` has a field with an alias."""
-    origins = [get_origin(part) or part for part in reachable(kind)]
-    classes = [origin for origin in origins if isinstance(origin, type) and hasattr(origin, "__pydantic_fields__")]
-    return any(field.aliases for origin in classes for field in stored_fields(origin).values())
+def alias_pattern(kind: Any) -> re.Pattern[bytes] | None:
+    """Return a pattern that occurs in every encoded value of type `kind` that uses an alias, or None if none can."""
+    owners = [owner for owner in classes_in(kind) if hasattr(owner, "__pydantic_fields__")]
+    keys = {str(path[0]) for owner in owners for field in stored_fields(owner).values() for path in field.aliases}
+    return re.compile("|".join(map(re.escape, keys)).encode()) if keys else None
 
 
-def apply_aliases(kind: Any, stored: Any) -> None:
-    """Change a stored value of type `kind` in place, so that it has each field under its name and under no alias."""
+def apply_aliases(kind: Any, stored: Any, marks: Marks | None = None) -> None:
+    """Change a stored value of type `kind` and its marks, so that each field is under its name and under no alias."""
     for record in records(kind, stored):
         declared = stored_fields(record.kind)
         if record.stored.keys() == declared.keys():
             continue
+        own_marks = marks.get(id(record.stored), {}) if marks else {}
         paths = [(name, path) for name, field in declared.items() for path in field.aliases]
-        found = [(name, _look_up(record.stored, path)) for name, path in paths]
-        for name, part in found:
-            if part is not MISSING:
-                record.stored.setdefault(name, part)
+        found = [(name, str(path[0]), _look_up(record.stored, path)) for name, path in paths]
+        for name, alias, part in found:
+            if part is not MISSING and name not in record.stored:
+                record.stored[name] = part
+                if alias in own_marks:
+                    own_marks[name] = own_marks[alias]
         for _, path in paths:
             if path[0] not in declared:
                 _remove(record.stored, path)
@@ -66,12 +72,12 @@ def _remove(stored: Any, path: tuple[str | int, ...]) -> None:
 
 
 class Rename(NamedTuple):
-    """A record that lacks required fields and has unknown ones. `place` and `path` are those of the `Record`."""
+    """A record that lacks required fields and has unknown ones."""
 
-    place: str
+    place: str  # such as "['lines'][0]", or "" for the whole value
     missing: list[str]
     unknown: list[str]
-    path: tuple[str, ...]
+    path: Path
 
     def describe(self, whole: str) -> str:
         """Describe the mismatch for an error message. `whole` names the value, such as "the event"."""
@@ -98,7 +104,7 @@ def find_rename(kind: Any, stored: Any) -> Rename | None:
             missing = [name for name, field in declared.items() if field.is_required and name not in record.stored]
             unknown = [name for name in record.stored if name not in declared]
             if missing and unknown:
-                return Rename(record.place, missing, unknown, record.path)
+                return Rename(place_of(record.stored, stored), missing, unknown, record.path)
     except UsageError:  # the type of some other part is not defined
         pass
     return None

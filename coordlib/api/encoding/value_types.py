@@ -17,13 +17,15 @@ differs (see `equality`). If sorting the keys would change an `OrderedDict`, the
 
 from __future__ import annotations
 
+import re
 from functools import cached_property, lru_cache
 from typing import Any, NamedTuple
 
 from coordlib.api.encoding.codec import decode_value, encode_value
 from coordlib.api.encoding.converters import Converter, Mode, converter_for, has_classes
 from coordlib.api.encoding.equality import Reordered, check_equal
-from coordlib.api.encoding.renames import apply_aliases, has_aliases
+from coordlib.api.encoding.marks import Marks
+from coordlib.api.encoding.renames import alias_pattern, apply_aliases
 from coordlib.api.encoding.unfit import Unfit
 from coordlib.api.encoding.unions import check_unions, lenient_classes
 from coordlib.errors import UsageError
@@ -54,8 +56,6 @@ class TypedCodec:
     @cached_property
     def _traits(self) -> _Traits:
         """These are found when the first value arrives, because a field may refer to a class that is defined later."""
-        if not self.has_classes:
-            return _Traits(has_aliases=False, lenient_classes=frozenset())
         try:
             return _remembered_traits(self.value_type)
         except TypeError:  # an annotation with unhashable metadata
@@ -83,43 +83,49 @@ class TypedCodec:
         if data == source:
             return data
         try:
-            check_equal(value, self.decode(data))
+            self._check_round_trip(value, data)
         except Reordered:
             data = encode_value(self._store_in_order(value), self.root, keeps_order=True)
-            check_equal(value, self.decode(data))
+            self._check_round_trip(value, data)
         return data
+
+    def _check_round_trip(self, value: Any, data: bytes) -> None:
+        stored = decode_value(data, is_trusted=True)
+        self._apply_aliases(stored, data)
+        check_equal(value, self._build(stored))
 
     def decode(self, data: bytes) -> Any:
         """Decode a value. Raise `Unfit` if the data does not match the type."""
-        return self.restore(decode_value(data))
-
-    def restore(self, stored: Any) -> Any:
-        """Build the typed value from built-in types, which this may change. This is the second step of `decode`."""
-        traits = self._traits
-        if traits.has_aliases:
-            apply_aliases(self.value_type, stored)
-        value = self._restore(stored)
-        if traits.lenient_classes:
-            check_unions(traits.lenient_classes, value, stored)
-        return value
+        return self._build(self.stored_form(data))
 
     def stored_form(self, data: bytes) -> Any:
         """Decode a value to built-in types, with each field under its name even if it is stored under an alias."""
         stored = decode_value(data)
-        if self._traits.has_aliases:
-            apply_aliases(self.value_type, stored)
+        self._apply_aliases(stored, data)
         return stored
+
+    def _apply_aliases(self, stored: Any, data: bytes, marks: Marks | None = None) -> None:
+        # Values are written without aliases, and searching the bytes is much faster than visiting the records.
+        pattern = self._traits.alias_pattern
+        if pattern is not None and pattern.search(data):
+            apply_aliases(self.value_type, stored, marks)
+
+    def _build(self, stored: Any) -> Any:
+        value = self._restore(stored)
+        if lenient := self._traits.lenient_classes:
+            check_unions(lenient, value, stored)
+        return value
 
 
 class _Traits(NamedTuple):
-    """The properties of a type for which restoring a value needs an extra pass."""
+    """The properties of a type for which restoring a value may need an extra pass."""
 
-    has_aliases: bool
+    alias_pattern: re.Pattern[bytes] | None
     lenient_classes: frozenset[type]
 
 
 def _find_traits(kind: Any) -> _Traits:
-    return _Traits(has_aliases(kind), lenient_classes(kind))
+    return _Traits(alias_pattern(kind), lenient_classes(kind))
 
 
 _remembered_traits = lru_cache(maxsize=1024)(_find_traits)  # a transaction makes a new codec for each map that it opens

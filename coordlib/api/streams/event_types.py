@@ -19,6 +19,7 @@ from typing import (
 )
 
 from coordlib.api.encoding.codec import decode_value, encode_value
+from coordlib.api.encoding.records import Each
 from coordlib.api.encoding.renames import Rename, find_rename
 from coordlib.api.encoding.unfit import Unfit, UnknownClass
 from coordlib.api.encoding.value_types import TypedCodec
@@ -138,14 +139,16 @@ def _upcaster_advice(rename: Rename) -> str:
     """Return the error text for a field that seems to have been renamed, whose value a default would hide."""
     old = rename.unknown[0]
     new = rename.missing[0]
-    *collections, last = rename.path
     body = []
-    variable = "fields"
-    for depth, collection in enumerate(collections, start=1):
-        body.append(f"{'    ' * depth}for item in {variable}{collection} or ():")
-        variable = "item"
-    holder = variable + last
-    indent = "    " * len(rename.path)
+    indent = "    "
+    holder = "fields"
+    for step in rename.path:
+        if isinstance(step, Each):
+            body.append(f"{indent}for item in {holder}{'.values()' if step is Each.VALUE else ''} or ():")
+            indent += "    "
+            holder = "item"
+        else:
+            holder += f"[{step}]" if isinstance(step, int) else f".get({step!r}, {{}})"
     if rename.place:
         body.append(f"{indent}part = {holder}")
         holder = "part"

@@ -69,6 +69,14 @@ class Operation:
         return inspect.signature(self.function)
 
     @cached_property
+    def _parameter_names(self) -> tuple[list[str], list[str]]:
+        """The names of the parameters that can receive an argument by position, and by keyword."""
+        parameters = self._signature.parameters.values()
+        positional = [parameter.name for parameter in parameters if parameter.kind in _POSITIONAL_KINDS]
+        keywords = [parameter.name for parameter in parameters if parameter.kind != Parameter.VAR_POSITIONAL]
+        return positional, keywords
+
+    @cached_property
     def _argument_codecs(self) -> dict[str, CallCodec]:
         annotated = get_type_hints(self._method, include_extras=True)
         return {
@@ -90,11 +98,9 @@ class Operation:
             self._signature.bind(*args, **kwargs)
         except TypeError as error:
             raise UsageError(f"{self.name}() was not called: {error}") from None
-        parameters = self._signature.parameters.values()
-        # The names of the parameters that can receive an argument by position, and by keyword. `bind` has succeeded, so
-        # an argument without a parameter of its own belongs to `*args` or `**kwargs`, which come last in these lists.
-        positional = [parameter.name for parameter in parameters if parameter.kind in _POSITIONAL_KINDS]
-        keywords = [parameter.name for parameter in parameters if parameter.kind != Parameter.VAR_POSITIONAL]
+        # `bind` has succeeded, so an argument without a parameter of its own belongs to `*args` or `**kwargs`, which
+        # come last in these lists.
+        positional, keywords = self._parameter_names
         converted_args = []
         for position, value in enumerate(args):
             name = positional[position] if position < len(positional) else positional[-1]
@@ -112,7 +118,7 @@ class Operation:
         Raise `UsageError` if they do not match the parameters or cannot be encoded.
         """
         sent_args, sent_kwargs = self._convert(lambda codec, value: Encoded(codec.encode(value)), args, kwargs)
-        return encode_value([sent_args, sent_kwargs], "(args, kwargs)", keeps_order=True)
+        return encode_value([sent_args, sent_kwargs], "(args, kwargs)", keeps_order=True, marks={})
 
     def decode_arguments(self, payload: bytes) -> Arguments:
         """Decode the arguments of a call. Raise `UsageError` if they do not match the parameters."""
@@ -124,7 +130,7 @@ class Operation:
 
         def accept(codec: CallCodec, plain: Any) -> Any:
             try:
-                return codec.accept(plain, marks)
+                return codec.accept(plain, payload, marks)
             except Unfit as unfit:
                 raise UsageError(
                     f"{self.name}() was not called: {unfit.place(codec.root)} does not fit its annotation: "

@@ -121,8 +121,23 @@ def test_unset_fields_still_tell_the_classes_of_a_union_apart(send: Any) -> None
     assert send(Dog(), pet, pet) == Dog()
 
 
-def test_a_field_that_the_host_has_renamed_stays_unset() -> None:
+@both_ways
+def test_an_optional_model_with_only_unset_fields_can_gain_one(send: Any) -> None:
+    newer = pydantic.create_model("Newer", __base__=Address, country=(str | None, None))
+    received = send(newer(), newer | None, Address | None)
+    assert (received, received.model_fields_set) == (Address(), set())
 
+
+@both_ways
+def test_unset_fields_do_not_bring_a_value_over_the_size_limit(send: Any) -> None:
+    kind = pydantic.create_model("Note", __base__=Address, text=(str, ...))
+    room = 1024 * 1024 - len(encode_value([[{"city": None, "street": None, "text": "x" * 70_000}], {}])) + 70_000
+    assert send(kind(text="x" * room), kind, kind).model_fields_set == {"text"}
+    with pytest.raises(UsageError, match="value_size_bytes_max"):
+        send(kind(text="x" * (room + 4)), kind, kind)
+
+
+def test_a_field_that_the_host_has_renamed_stays_unset() -> None:
     renamed = pydantic.create_model("Renamed", city=(Any, None), road=(Any, Field(None, validation_alias="street")))
     assert as_argument(Address(city="Bern"), Address, renamed).model_fields_set == {"city"}
     assert as_argument(Address(street="a"), Address, renamed).model_dump(exclude_unset=True) == {"road": "a"}
@@ -248,6 +263,26 @@ def test_a_field_that_a_model_takes_in_its_own_way_is_not_unknown() -> None:
         assert list(as_argument({"amount": 5}, Any, kind).model_dump().values()) == [5]
 
 
+def test_a_form_that_a_model_chooses_itself_has_no_unknown_fields() -> None:
+    class Route(BaseModel):
+        stops: list[int]
+
+        @pydantic.model_serializer
+        def to_list(self) -> Any:
+            return self.stops
+
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def from_list(cls, stops: Any) -> Any:
+            return {"stops": stops} if isinstance(stops, list) else stops
+
+    class Basket(BaseModel):
+        counts: Annotated[dict[str, int], pydantic.AfterValidator(lambda old: {k: n for k, n in old.items() if n})]
+
+    assert as_argument(Route(stops=[1, 2, 3]), Route, Route).stops == [1, 2, 3]
+    assert as_argument({"counts": {"apples": 0, "pears": 1}}, Any, Basket).counts == {"pears": 1}
+
+
 @both_ways
 @each_library
 def test_the_error_for_a_renamed_field_names_both(send: Any, library: str) -> None:
@@ -304,6 +339,8 @@ NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
         (Limits, {}, {"most": 0}),
         (Box[PositiveInt], {"item": 1}, {"item": 0}),
         (CentsBox, {"item": 1}, {"item": 0}),
+        (define("dataclasses", cents=(PositiveInt, 0)), {}, {"cents": -1}),
+        (define("msgspec", cents=(Annotated[int, msgspec.Meta(gt=0)], 0)), {}, {"cents": 0}),
         (define("msgspec", cents=(PositiveInt, REQUIRED)), {"cents": 1}, {"cents": 0}),
     ],
 )

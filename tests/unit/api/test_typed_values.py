@@ -286,3 +286,5 @@ class SparseStruct(msgspec.Struct, omit_defaults=True):
 def test_an_optional_class_that_omits_fields_reads_a_value_with_only_new_ones(library: str) -> None:
     assert read(holder(library, PendingDict | None), {"part": {"new": 1}}).part == {}
     assert read(SparseStruct | None, {"new": 1}) == SparseStruct()
+    patch = msgspec.defstruct("Patch", [("note", str | msgspec.UnsetType, msgspec.UNSET)])
+    assert read(patch | None, {"new": 1}) == patch()
