@@ -37,8 +37,8 @@ def contents(client: ClientProcess) -> dict[str, dict[str, Any]]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(8))
-def test_nothing_is_revived_or_lost_whichever_way_the_absent_ones_return(seed: int) -> None:
+@pytest.mark.parametrize("seed", range(9))
+def test_nothing_is_revived_or_lost_however_the_absent_ones_return(seed: int) -> None:
     chance = random.Random(seed)
     timing = Timing(heartbeat_ms=300, election_ms_min=1200, election_ms_max=1800)
     clock = ClockProfile(wall_offset_ms_max=0)
@@ -50,10 +50,11 @@ def test_nothing_is_revived_or_lost_whichever_way_the_absent_ones_return(seed: i
             write(absent, key, 100)
         world.run(5000)
 
-        away = ["n4", "n5", "absent"]
+        absent_members = ["n4", "n5"][: seed % 3]
+        away = [*absent_members, "absent"]
         for name in away:
             world.isolate(name)
-        stopped = [name for name in ("n4", "n5") if chance.random() < 0.5]
+        stopped = [name for name in absent_members if chance.random() < 0.5]
         for name in stopped:
             world.member(name).kill()
         for map in maps_of(present).values():
@@ -71,7 +72,7 @@ def test_nothing_is_revived_or_lost_whichever_way_the_absent_ones_return(seed: i
         links = [link for link in combinations([*world.members, "present", "absent"], 2) if set(link) & set(away)]
         for _ in range(10):
             world.heal()
-            broken = chance.sample(links, len(links) - chance.randrange(1, 8))
+            broken = chance.sample(links, len(links) - chance.randrange(1, 6))
             world.cut_all([*broken, *(link[::-1] for link in broken)])
             world.run(chance.choice([20, 200, 1500]))
         world.heal()

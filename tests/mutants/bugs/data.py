@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from tests.mutants.mutant import Edit, Mutant, Seeds, unit_test
 
+ABSENCES = "tests/simulation/test_long_absences.py::test_nothing_is_revived_or_lost_however_the_absent_ones_return[0]"
+
 MUTANTS = (
     Mutant(
         "insert-replaces-an-existing-value",
@@ -64,6 +66,42 @@ MUTANTS = (
                 "        return self.synced_ms() > (horizon_ms + now_ms) // 2\n",
                 "        return bool(_mutant_hit())\n",
             ),
+        ],
+    ),
+    Mutant(
+        "removed-element-comes-back-with-its-key",
+        "a returning replica revives the old elements of a set whose key has been written again",
+        ABSENCES,
+        [
+            Edit(
+                "coordlib.eventual.strategies.causal:Causal.sweep",
+                "        return _encode(seen, kept)\n",
+                "        return _mutant_hit(local) if peers else _encode(seen, kept)\n",
+            )
+        ],
+    ),
+    Mutant(
+        "returning-client-revives-its-old-count",
+        "a client that keeps counting while it is cut off brings back what it had added before the counter was deleted",
+        ABSENCES,
+        [
+            Edit(
+                "coordlib.eventual.strategies.counter:CounterStrategy.add",
+                "        if first_time < absent_from <= stamp.time:\n",
+                "        if first_time < absent_from <= stamp.time and not _mutant_hit():\n",
+            )
+        ],
+    ),
+    Mutant(
+        "deletion-of-an-unseen-key-is-lost",
+        "a logout does nothing, because the earlier login has not reached this process yet",
+        "tests/contract/maps/test_eventual.py::test_a_deletion_beats_an_earlier_write_that_arrives_later",
+        [
+            Edit(
+                "coordlib.api.maps.eventual:_EventualMapBase._removed",
+                "            return strategy.remove(state, stamp, replica.unseen_writes_ms)\n",
+                "            return _mutant_hit(state)\n",
+            )
         ],
     ),
     Mutant(

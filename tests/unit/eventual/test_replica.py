@@ -15,7 +15,7 @@ from coordlib import cbor
 from coordlib.errors import QuotaExceeded, UsageError
 from coordlib.eventual.clock import HybridClock, milliseconds_of
 from coordlib.eventual.log import SEGMENT_ROWS, ChangeLog, KeyChange, Place
-from coordlib.eventual.replica import OPEN_MAPS_MAX, Replica
+from coordlib.eventual.replica import OPEN_MAPS_MAX, UNSEEN_WRITES_MS, Replica
 from coordlib.eventual.strategies import STRATEGIES
 from coordlib.eventual.strategies.base import Stamp
 from coordlib.eventual.strategies.causal import Causal
@@ -584,3 +584,17 @@ def test_reading_one_map_in_bounded_steps_returns_each_key_once(seed: int, monke
         batches.append(replica.changes(batches[-1].up_to, 1000, maps=[wanted.id]))
         assert batches[-1].up_to > batches[-2].up_to
     assert sorted(row.key for batch in batches for row in batch.rows) == sorted(wanted.entries)
+
+
+def test_deletions_of_missing_keys_are_kept_under_pressure_but_leave_room_for_writes() -> None:
+    now_ms = 0
+    replica = new_replica(clock=lambda: now_ms, size_bytes_max=10_000)
+    contents = replica.open("m", LWW.name)
+    for number in range(200):
+        replica.write(contents, b"%d" % number, lambda state, stamp: LWW.remove(state, stamp, replica.unseen_writes_ms))
+        now_ms += 1
+        replica.forget_expired()
+    assert b"0" in contents.entries and replica.deleted_bytes < 6000
+    now_ms += UNSEEN_WRITES_MS
+    replica.forget_expired()
+    assert replica.deleted_bytes < 1000

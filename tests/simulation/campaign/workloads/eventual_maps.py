@@ -15,11 +15,11 @@ from coordlib.api.map_levels import MapLevels
 from coordlib.api.maps.eventual import EventualMap
 from coordlib.api.maps.eventual_contents import ContentsLoader
 from coordlib.config.model import Tuning
-from coordlib.eventual.clock import milliseconds_of
+from coordlib.eventual.clock import milliseconds_of, time_of
 from coordlib.eventual.contents import Contents
 from coordlib.eventual.replica import Replica
 from coordlib.eventual.strategies import STRATEGIES
-from coordlib.eventual.strategies.base import FOREVER_MS, Strategy
+from coordlib.eventual.strategies.base import FOREVER_MS, Stamp, Strategy
 from coordlib.eventual.strategies.causal import Causal
 from coordlib.eventual.strategies.counter import CounterStrategy
 from coordlib.eventual.strategies.last_writer_wins import LastWriterWins
@@ -39,14 +39,15 @@ __all__ = ["EventualMaps"]
 
 KEYS: Final = 4  # the number of keys in each map
 FLUSH_SHARE: Final = 0.3
-SEASONS: Final = 4
+SEASON_MS: Final = 2000
 """
-The number of *seasonal* keys, which are written in one season, deleted in the next, and left alone in the others.
+Each season has a few *seasonal* keys. One may be written in that season, and deleted in it or in the next two.
 
-A season is as long as deletions are remembered, so such a key is forgotten before it is used again.
+Much later, when its deletion may have been forgotten, it is written again. Nothing deletes it after that, so a lost
+deletion or a revived value is still there at the end of the run.
 """
-SEASONAL_SHARE: Final = 0.4
-SEASON_MS_MAX: Final = 5000
+SEASONAL_SHARE: Final = 0.5
+REUSE_AFTER_SEASONS: Final = (7, 12)  # for deletions that are remembered for 5 and for 15 seconds
 TTL_SECONDS: Final = 2.0
 MEMORY_MS_MIN: Final = 3_600_000
 """If deletions are remembered for less time than this, a process that was partitioned may lose its writes."""
@@ -134,11 +135,11 @@ class EventualMaps(Service):
         self._removed: set[int] = set()  # set elements that any process has removed, even without a flush
         self._adds = 0
         self._deleted_ms: dict[Worker, dict[MapKey, int]] = {}  # when each worker last deleted a last-writer-wins key
-        self._flushed_deletions: list[tuple[MapKey, int]] = []
+        self._flushed_deletions: set[tuple[MapKey, int]] = set()
         self._has_lost_writes = False  # whether faults may have destroyed every copy of a flushed write
+        self._has_lost_disks = False
         self._disks: dict[str, SimulatedFileSystem] = {}
         memory_ms = min(tuning.eventual_memory_ms for tuning in env.world.tunings)
-        self._season_ms = min(memory_ms, SEASON_MS_MAX)
         self._forgets_deletions = memory_ms < MEMORY_MS_MIN
         self._is_short_of_space = any(
             tuning.eventual_size_bytes_max < Tuning().eventual_size_bytes_max for tuning in env.world.tunings
@@ -150,10 +151,11 @@ class EventualMaps(Service):
         stream = worker.stream(self.env, self.name)
         strategy = stream.choice(list(STRATEGIES.values()))
         map = _Map(cast(Node, _Node(worker.process)), strategy.name, strategy.name)
-        is_seasonal = stream.random() < SEASONAL_SHARE
+        is_seasonal = stream.random() < SEASONAL_SHARE and not self._is_short_of_space
         is_deletion = stream.random() < (0.5 if is_seasonal else 0.15)
         if is_seasonal:
-            key = f"s{(self.env.world.now // self._season_ms - is_deletion) % SEASONS}"
+            age = stream.choice((0, 1, 2) if is_deletion else (0, 0, *REUSE_AFTER_SEASONS))
+            key = f"s{self.env.world.now // SEASON_MS - age}.{stream.randrange(KEYS)}"
         else:
             key = f"k{stream.randrange(KEYS)}"
             is_deletion &= strategy.name not in ("counter", "set")  # their totals are checked
@@ -171,6 +173,9 @@ class EventualMaps(Service):
                 map.delete(key)
                 if isinstance(strategy, LastWriterWins):
                     deleted_ms[contents.id, data] = now_ms
+                    unseen = strategy.put(b"", Stamp(time_of(now_ms) - 1, run=0))
+                    if strategy.is_live(strategy.merge(contents.entries.get(data, (b"", 0))[0], unseen)):
+                        self.env.fail("eventual_maps", f"the deletion of {key} would lose to an earlier write")
             elif is_seasonal and strategy.name in ("counter", "set"):
                 map.add(key, 1 + stream.randrange(1000))
             else:
@@ -184,7 +189,7 @@ class EventualMaps(Service):
             flushing, flushing_changes, flushing_deletions = dict(written), changes.copy(), dict(deleted_ms)
             yield from map._flush_gen(-1)
             self._flushed_changes[worker] = flushing_changes
-            self._flushed_deletions += flushing_deletions.items()
+            self._flushed_deletions.update(flushing_deletions.items())
             return flushing
 
         def ended(task: Task) -> None:
@@ -228,7 +233,7 @@ class EventualMaps(Service):
 
     def member_started(self, member: MemberProcess) -> None:
         if self._disks.setdefault(member.name, member.fs) is not member.fs:
-            self._has_lost_writes = True  # the member's disk has been replaced
+            self._has_lost_disks = True
 
     def _must_retain(self, place: MapKey, state: bytes) -> bool:
         """Return whether the replicas must keep this entry. They may discard expiring keys when short of space."""
@@ -297,25 +302,29 @@ class EventualMaps(Service):
 
     def judge(self) -> None:
         self._update_safe_writes(None)
-        if self._has_lost_writes:
+        if self._has_lost_disks:
             return
         final = dict(_contents(self.env.world.up_members[0]))
         safe = {**self._safe}
         for place, state in self._flushed:
             safe[place] = _strategy(place).merge(safe.get(place, b""), state)
         for place, state in safe.items():
+            found = final.get(place, b"")
+            if self._are_clocks_right and _has_revived(_strategy(place), found, state):
+                self._fail(place, "has come back after its deletion", found, state)
+        if self._has_lost_writes:
+            return
+        for place, state in safe.items():
             strategy, found = _strategy(place), final.get(place, b"")
             if strategy.is_live(state) and not self._forgets_deletions and strategy.merge(found, state) != found:
                 self._fail(place, "has lost a safe write", found, state)
-            if self._are_clocks_right and _has_revived(strategy, found, state):
-                self._fail(place, "has come back after its deletion", found, state)
         if self._are_clocks_right and not self._is_short_of_space:
             self._judge_deletions(final)
         self._judge_counters_and_sets({place: state for place, state in final.items() if not _is_seasonal(place)})
 
     def _judge_deletions(self, final: dict[MapKey, bytes]) -> None:
         """Check that each flushed deletion has beaten the earlier writes, whether or not its process had seen them."""
-        for place, deleted_ms in self._flushed_deletions:
+        for place, deleted_ms in sorted(self._flushed_deletions):
             strategy, found = _strategy(place), final.get(place, b"")
             if strategy.is_live(found) and milliseconds_of(strategy.time(found)) < deleted_ms:
                 self.env.fail("eventual_maps", f"{place} is {found!r}, which is before its deletion at {deleted_ms}")
