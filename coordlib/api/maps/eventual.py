@@ -202,7 +202,6 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
                 maximum is one day, and only last-writer-wins maps support it.
 
         Raises:
-            NoQuorum: The map has never been loaded, and its `value_type` has a class, whose unknown fields are kept.
             QuotaExceeded: The eventual maps have reached their memory limit. Keys can still be deleted.
             UsageError: The value cannot be stored, or the map holds counters.
         """
@@ -211,7 +210,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         if isinstance(strategy, LastWriterWins):
             data = self._encode(value)
             if self._has_classes:  # keep the fields that only another process's version of the class knows
-                _, contents = self._loader.open()
+                _, contents = self._loader.open_for_write()
                 if stored := contents.live(encode_key(key)):
                     data = self._merge(key, strategy.value(stored), data)
             # `strategy.put` builds a state from the new value alone, which is then merged like another process's write.
@@ -291,7 +290,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         self._change_state(key, lambda state, _: reduce(strategy.discard, encodings, state))
 
     def _stored_values(self, key: K, strategy: Causal) -> list[bytes]:
-        _, contents = self._loader.open()
+        _, contents = self._loader.open_for_write()
         state = contents.live(encode_key(key))
         return [] if state is None else strategy.values(state)
 
@@ -419,8 +418,7 @@ class EventualMap(_EventualMapBase[K, V]):
     The first use of a map loads its keys from a member, and so does the first use after a fork or a restart. Until they
     have arrived, a read waits, and raises `NoQuorum` if no member has sent any for `request_timeout`. The first write
     waits too, but continues after a second of silence. Writes that depend on the stored value count as reads:
-    `setdefault`, `pop`, `popitem`, `clear`, `discard`, a write of a class with `value_type`, and a deletion unless the
-    strategy is last-writer-wins.
+    `setdefault`, `pop`, `popitem`, `clear`, `discard`, and a deletion unless the strategy is last-writer-wins.
     """
 
     def flush(self, *, timeout: float | None = -1) -> None:
