@@ -299,8 +299,8 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
                 write are atomic. None raises `UsageError`, because that is what a lost or missing grant looks like.
             ttl: The number of seconds after this write (or its transaction's commit) at which the key expires. The key
                 never expires early, but may be late by `drift_bound`, plus up to two seconds, plus any time without a
-                quorum. Wall clocks have no effect on expiry. Pass "keep" to leave an existing key's lifetime as it is,
-                or None to drop it.
+                quorum. Wall clocks have no effect on expiry. None makes the key permanent. In a transaction, "keep"
+                leaves its lifetime as it is, and makes a missing key permanent.
             ephemeral: If True, the key is removed as soon as this process closes the cluster, or after `session_ttl` if
                 the process crashes. It is also removed if the process loses contact with the cluster for `session_ttl`,
                 and must then be set again; `watch` the key to detect this. A process can have at most 4,096 ephemeral

@@ -88,8 +88,9 @@ def test_a_kept_lifetime_still_ends_with_the_session_of_the_first_writer():
             owner.map("workers").put(key, 0, ephemeral=True)
         workers = other.map("workers")
         assert workers.compare_and_set("compared", 0, 1, ttl="keep")
-        workers.put("put", 1, ttl="keep")
-        workers.update({"updated": 1, "new": 1}, ttl="keep")
+        with other.transaction():
+            workers.put("put", 1, ttl="keep")
+            workers.update({"updated": 1, "new": 1}, ttl="keep")
         assert workers.compare_and_set("dropped", 0, 1, ttl=None)
         owner.close()
         workers.wait_for("compared", ABSENT, timeout=60)
@@ -155,6 +156,10 @@ def test_keep_is_refused_where_it_has_no_meaning(cluster):
         logins.put("ada", 0, ttl="Keep")
     with pytest.raises(coordlib.UsageError, match="existing key"):
         logins.put("ada", 0, ttl="keep", ephemeral=True)
+    with pytest.raises(coordlib.UsageError, match="just expired"):
+        logins.put("ada", 0, ttl="keep")
+    with pytest.raises(coordlib.UsageError, match="just expired"):
+        logins.update({"ada": 0}, ttl="keep")
     with pytest.raises(coordlib.UsageError, match="existing key"):
         logins.insert("ada", 0, ttl="keep")
     assert logins == {}
