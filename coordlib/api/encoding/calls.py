@@ -225,7 +225,9 @@ def _undeclared(kind: Any, record: dict[str, Any]) -> dict[str, Any]:
     if record.keys() <= declared.keys() or getattr(kind, "model_config", {}).get("extra") == "allow":
         return {}
     known = {*declared, *getattr(kind, "__pydantic_computed_fields__", ())}
-    known.update(path[0] for field in declared.values() for path in field.aliases)
+    # An alias that was read is gone from the record, unless it leads into a list.
+    paths = [path for field in declared.values() for path in field.aliases]
+    known.update(path[0] for path in paths if int in map(type, path))
     return {name: part for name, part in record.items() if name not in known}
 
 

@@ -10,6 +10,7 @@ to stay readable when a constraint is added.
 
 from __future__ import annotations
 
+import inspect
 import math
 import operator
 import re
@@ -153,7 +154,7 @@ def _check_items(checkers: list[Checker], value: Any) -> None:
         for key, item in value.items():
             _check_part(checkers[0], key, "[{!r:.50}]", key)
             _check_part(checkers[-1], item, "[{!r:.50}]", key)
-    else:
+    elif isinstance(value, Collection):  # a field of a generic base class can have any built-in value
         for index, item in enumerate(value):
             _check_part(checkers[index % len(checkers)], item, "[{}]", index)
 
@@ -177,8 +178,8 @@ def _own_checkers(metadata: Iterable[Any]) -> list[Checker]:
     """Return a checker for each constraint in the metadata of an `Annotated` type."""
     items = list(_flatten(metadata))
     if any(_library_of(item) == "pydantic" for item in items):
-        adapter_for: Callable[[Any], Any] = cache(partial(_adapter, items))
-        return [partial(call_or_refuse, "value", lambda value: adapter_for(type(value)).validate_python(value))]
+        validator_for: Callable[[Any], Checker] = cache(partial(_validator, items))
+        return [partial(call_or_refuse, "value", lambda value: validator_for(type(value))(value))]
     return [partial(_check_constraint, item) for item in items]
 
 
@@ -189,16 +190,41 @@ def _flatten(metadata: Iterable[Any]) -> Iterator[Any]:
         elif _library_of(item) == "pydantic" and type(item).__name__ == "FieldInfo":
             yield from _flatten(item.metadata)
         elif _library_of(item) == "pydantic":
-            if type(item).__name__ in _PYDANTIC_CONSTRAINTS and not hasattr(item, "union_mode"):
+            if (
+                type(item).__name__ in _PYDANTIC_CONSTRAINTS
+                and not hasattr(item, "union_mode")
+                and not _takes_info(item)
+            ):
                 yield item
         elif _library_of(item) in ("annotated_types", "msgspec"):
             yield item
 
 
-def _adapter(items: list[Any], kind: type) -> Any:
+def _takes_info(item: Any) -> bool:
+    """Return True for a validator that takes a `ValidationInfo`, which has no data or context outside a model."""
+    try:
+        parameters = list(inspect.signature(item.func).parameters.values())
+    except AttributeError, ValueError:  # not a validator, or a built-in function
+        return False
+    return any(other.default is other.empty and other.kind <= other.POSITIONAL_OR_KEYWORD for other in parameters[1:])
+
+
+def _validator(items: list[Any], kind: type) -> Checker:
     """Return pydantic's validator for values of the class `kind`, whose parts it need not check."""
     base = kind if kind in PLAIN_TYPES or kind in (list, tuple, dict, set, frozenset) else Any
-    return sys.modules["pydantic"].TypeAdapter(Annotated[base, *items])
+    for engine in ("rust-regex", "python-re"):  # the first takes linear time, but has no lookaround
+        with suppress(Exception):
+            adapter = sys.modules["pydantic"].TypeAdapter(Annotated[base, *items], config={"regex_engine": engine})
+            return partial(_validate, adapter)
+    return lambda _: None  # a constraint that pydantic cannot build says nothing about the value
+
+
+def _validate(adapter: Any, value: Any) -> None:
+    try:
+        adapter.validate_python(value)
+    except TypeError as error:  # from a validator, or from a constraint such as `decimal_places` on a float
+        if not str(error).startswith("Unable to apply constraint"):
+            raise
 
 
 def _check_constraint(constraint: Any, value: Any) -> None:

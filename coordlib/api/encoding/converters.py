@@ -27,7 +27,7 @@ from typing import Any, Final, Literal, NamedTuple, NoReturn, TypeAlias, Union, 
 from uuid import UUID
 
 from coordlib.api.encoding.codec import encode_value
-from coordlib.api.encoding.fields import stored_fields
+from coordlib.api.encoding.fields import classes_in, stored_fields
 from coordlib.api.encoding.hints import field_names, field_types, is_alias, resolve, target_of, unsupported, unwrap
 from coordlib.api.encoding.models import dump_model, dump_struct, struct_builder, validate_model
 from coordlib.api.encoding.plain_types import PLAIN_TYPES, plain_converter
@@ -339,8 +339,39 @@ def _field_converters(kind: Any, arguments: tuple[Any, ...], mode: Mode) -> dict
 
     This is only called when the first value arrives, because a field may refer to a class that is defined later.
     """
-    hints = field_types(kind, arguments, follows_bases=mode is not Mode.DESCRIBE)
-    return {name: converter_for(hint, mode) for name, hint in hints.items()}
+    own_hints = field_types(kind, arguments, follows_bases=False)
+    converters = {name: converter_for(hint, mode) for name, hint in own_hints.items()}
+    for name, hint in field_types(kind, arguments).items():
+        if hint != own_hints[name] and mode is not Mode.DESCRIBE:
+            converters[name] = _inherited_converter(hint, mode, converters[name])
+    return converters
+
+
+def _inherited_converter(hint: Any, mode: Mode, convert_as_any: Converter) -> Converter:
+    """
+    Return the converter for a field whose type depends on the type argument of a base class, as in `Page[Line]`.
+
+    Stored data may have any built-in value there, so one that the argument cannot convert is left as it is. A dict or
+    list that does not fit a class is still refused, because it may stand for another version of that class.
+    """
+    convert_as_declared = converter_for(hint, mode)
+    expects_objects = any(not is_typeddict(kind) for kind in classes_in(hint))
+
+    def convert(value: Any) -> Any:
+        try:
+            return convert_as_declared(value)
+        except UsageError:  # the argument is not a type that can be stored, or is in quotes
+            return convert_as_any(value)
+        except Unfit:
+            if expects_objects and mode is Mode.RESTORE and type(value) in (dict, list):
+                raise
+            with suppress(Unfit, UsageError):
+                stored = convert_as_any(value)
+                encode_value(stored)  # if it is not a built-in value either, the first error is the clearer one
+                return stored
+            raise
+
+    return convert
 
 
 def _typed_dict_storer(kind: Any, arguments: tuple[Any, ...], mode: Mode) -> Converter:
@@ -421,7 +452,7 @@ def _constructor(kind: Any) -> Callable[..., Any]:
     has_required_keys = bool(getattr(kind, "__required_keys__", ()))
     not_in_init = [name for name, field in getattr(kind, "__dataclass_fields__", {}).items() if not field.init]
     # The constructor of a pydantic dataclass expects the aliases of its fields.
-    has_aliases = hasattr(kind, "__pydantic_fields__") and any(field.aliases for field in stored_fields(kind).values())
+    has_aliases = any(info.validation_alias for info in getattr(kind, "__pydantic_fields__", {}).values())
 
     def construct(**parts: Any) -> Any:
         if has_required_keys and not kind.__required_keys__ <= parts.keys():

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import MISSING, Field, fields
 from functools import cache
 from typing import Any, Literal, NamedTuple, NotRequired, get_args, get_origin
 
-from coordlib.api.encoding.hints import field_names, field_types, is_alias, target_of, unwrap
+from coordlib.api.encoding.hints import field_names, field_types, is_alias, split_annotated, target_of, unwrap
 from coordlib.errors import UsageError
 
 __all__ = [
@@ -47,7 +47,7 @@ def is_model(kind: Any) -> bool:
 def _find_stored_fields(kind: Any) -> dict[str, StoredField]:
     """Return the fields of the class `kind`, by the names under which they are stored."""
     if is_model(kind):
-        return {name: _pydantic_field(name, info, kind.model_config) for name, info in _model_fields(kind).items()}
+        return {name: _pydantic_field(kind, name, info) for name, info in _model_fields(kind).items()}
     if hasattr(kind, "__struct_fields__"):
         return _struct_fields(kind)
     if hasattr(kind, "__dataclass_fields__"):
@@ -60,7 +60,7 @@ def _find_stored_fields(kind: Any) -> dict[str, StoredField]:
     with suppress(UsageError):  # Python does not see a `NotRequired` in an annotation that is a string
         hints = field_types(kind, (), include_extras=True)
         required -= {name for name, hint in hints.items() if get_origin(hint) is NotRequired}
-    return {name: StoredField(name, name in required) for name in names}
+    return {name: StoredField(name, name in required, aliases=_annotated_aliases(kind, name)) for name in names}
 
 
 stored_fields: Callable[[Any], dict[str, StoredField]] = cache(_find_stored_fields)
@@ -72,20 +72,39 @@ def _model_fields(kind: Any) -> dict[str, Any]:
     return infos
 
 
-def _pydantic_field(name: str, info: Any, config: Mapping[str, Any]) -> StoredField:
-    alias = info.validation_alias if config.get("validate_by_alias", True) else None
-    choices = [] if alias is None else getattr(alias, "choices", [alias])  # `AliasChoices`
-    paths = [tuple(getattr(choice, "path", [choice])) for choice in choices]  # `AliasPath`
+def _pydantic_field(kind: Any, name: str, info: Any) -> StoredField:
     default = MISSING if info.is_required() or info.default_factory else info.default
-    aliases = tuple(path for path in paths if path != (name,))
-    return StoredField(name, info.is_required(), default, info.default_factory, aliases)
+    return StoredField(name, info.is_required(), default, info.default_factory, _aliases(kind, info.validation_alias))
+
+
+def _aliases(kind: Any, alias: Any) -> tuple[tuple[str | int, ...], ...]:
+    """Return the paths of a `validation_alias` in the class `kind`, apart from those that are the names of fields."""
+    config = getattr(kind, "model_config" if is_model(kind) else "__pydantic_config__", {})
+    if alias is None or not config.get("validate_by_alias", True):
+        return ()
+    if getattr(kind, "__pydantic_custom_init__", False) and not config.get("validate_by_name"):
+        return ()  # pydantic passes the record to `__init__`, which finds a field only under its alias
+    choices = getattr(alias, "choices", [alias])  # `AliasChoices`
+    paths = [tuple(getattr(choice, "path", [choice])) for choice in choices]  # `AliasPath`
+    return tuple(path for path in paths if len(path) > 1 or path[0] not in (field_names(kind) or ()))
+
+
+def _annotated_aliases(kind: Any, name: str, default: Any = MISSING) -> tuple[tuple[str | int, ...], ...]:
+    """Return the aliases that pydantic's `Field` gives to a field of a TypedDict or of an ordinary dataclass."""
+    metadata: list[Any] = []
+    with suppress(UsageError):  # a converter reports a type that is not defined
+        _, metadata = split_annotated(field_types(kind, (), include_extras=True)[name])
+    aliases = [getattr(item, "validation_alias", None) for item in (default, *reversed(metadata))]
+    return _aliases(kind, next(filter(None, aliases), None))
 
 
 def _dataclass_field(kind: Any, field: Field[Any]) -> StoredField:
     if field.init and (info := getattr(kind, "__pydantic_fields__", {}).get(field.name)):
-        return _pydantic_field(field.name, info, getattr(kind, "__pydantic_config__", {}))
+        return _pydantic_field(kind, field.name, info)
     factory = None if field.default_factory is MISSING else field.default_factory
-    return StoredField(field.name, field.init and field.default is MISSING and not factory, field.default, factory)
+    is_required = field.init and field.default is MISSING and not factory
+    aliases = _annotated_aliases(kind, field.name, field.default)
+    return StoredField(field.name, is_required, field.default, factory, aliases)
 
 
 def _struct_fields(kind: Any) -> dict[str, StoredField]:

@@ -138,7 +138,8 @@ def field_types(
         origin = get_origin(base) or base
         if isinstance(origin, type) and field_names(origin) and _has_generic_base(base):
             base_arguments = tuple(_substitute(argument, type_arguments) for argument in get_args(base))
-            inherited = field_types(origin, base_arguments, include_extras=include_extras)
+            # Bypass the cache, because an argument may have unhashable metadata.
+            inherited = field_types.__wrapped__(origin, base_arguments, include_extras=include_extras)
             types.update({name: hint for name, hint in inherited.items() if _is_inherited(kind, origin, name)})
     return types
 

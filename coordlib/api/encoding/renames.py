@@ -2,8 +2,9 @@
 Renamed fields in stored data: reading them through pydantic's aliases, and recognising those that cannot be read.
 
 A field is stored under its name. If a record lacks that name, `apply_aliases` moves the value there from the first of
-the field's aliases that the record has. pydantic cannot do this itself, because it prefers an alias to the name, and so
-would confuse two fields if one has the name of the other as its alias.
+the field's aliases that the record has. Any other alias stays, because it may be a field of another version of the
+class. An alias that is the name of another field is never read. pydantic cannot do this itself, because it prefers an
+alias to the name, and so would confuse those two fields.
 
 A missing field usually needs a default. But if the data also has a field that the class does not declare, one may be
 the old name of the other, and a default would silently replace the stored value. The error then gives other advice.
@@ -25,28 +26,27 @@ __all__ = ["Rename", "alias_pattern", "apply_aliases", "find_rename"]
 
 def alias_pattern(kind: Any) -> re.Pattern[bytes] | None:
     """Return a pattern that occurs in every encoded value of type `kind` that uses an alias, or None if none can."""
-    owners = [owner for owner in classes_in(kind) if hasattr(owner, "__pydantic_fields__")]
+    owners = classes_in(kind)
     keys = {str(path[0]) for owner in owners for field in stored_fields(owner).values() for path in field.aliases}
     return re.compile("|".join(map(re.escape, keys)).encode()) if keys else None
 
 
 def apply_aliases(kind: Any, stored: Any, marks: Marks | None = None) -> None:
-    """Change a stored value of type `kind` and its marks, so that each field is under its name and under no alias."""
+    """Change a stored value of type `kind` and its marks, so that each field is under its name."""
     for record in records(kind, stored):
         declared = stored_fields(record.kind)
         if record.stored.keys() == declared.keys():
             continue
         own_marks = marks.get(id(record.stored), {}) if marks else {}
         paths = [(name, path) for name, field in declared.items() for path in field.aliases]
-        found = [(name, str(path[0]), _look_up(record.stored, path)) for name, path in paths]
-        for name, alias, part in found:
+        found = [(name, path, _look_up(record.stored, path)) for name, path in paths]
+        for name, path, part in found:
             if part is not MISSING and name not in record.stored:
                 record.stored[name] = part
-                if alias in own_marks:
-                    own_marks[name] = own_marks[alias]
-        for _, path in paths:
-            if path[0] not in declared:
-                _remove(record.stored, path)
+                if path[0] in own_marks:
+                    own_marks[name] = own_marks[str(path[0])]
+                if path[0] not in declared:
+                    _remove(record.stored, path)
 
 
 def _look_up(stored: Any, path: tuple[str | int, ...]) -> Any:

@@ -84,7 +84,7 @@ def merge(codec: TypedCodec, stored: bytes, new: bytes) -> bytes:
     old_object = codec.decode(stored)
     new_object = codec.decode(new)
     new_form = decode_value(new)
-    # The stored form has no aliases, so the old name of a renamed field does not count as unknown, and is dropped.
+    # An alias from which a field was read is not in the stored form, so it does not count as unknown, and is dropped.
     combined = _merge_value(codec.stored_form(stored), decode_value(known), new_form, old_object, new_object)
     has_own_order = encode_value(new_form) != new  # because of an `OrderedDict`
     merged = encode_value(combined, keeps_order=has_own_order)

@@ -263,6 +263,13 @@ def test_a_field_that_a_model_takes_in_its_own_way_is_not_unknown() -> None:
         assert list(as_argument({"amount": 5}, Any, kind).model_dump().values()) == [5]
 
 
+def test_an_alias_is_never_confused_with_another_field() -> None:
+    member = pydantic.create_model("Member", id=(str, Field(alias="_id")), shop=(Any, Field(None, alias="id")))
+    assert as_argument({"id": "m1"}, Any, member).model_dump() == {"id": "m1", "shop": None}
+    with pytest.raises(UsageError, match="has the field '_id', which the host's class does not declare"):
+        as_argument({"id": "m1", "_id": "m2"}, Any, member)
+
+
 def test_a_form_that_a_model_chooses_itself_has_no_unknown_fields() -> None:
     class Route(BaseModel):
         stops: list[int]
@@ -325,6 +332,8 @@ NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
         (Annotated[int | None, Field(gt=0), ["unhashable"]], None, 0),
         (Annotated[str, Field(pattern="^a", max_length=2)], "ab", "b"),
         (Annotated[str, pydantic.StringConstraints(strip_whitespace=True, min_length=1)], "a", " "),
+        (Annotated[str, Field(pattern="^(?!x)")], "a", "x"),
+        (Annotated[int, Field(gt=0), pydantic.AfterValidator(lambda _, info: info.data["limit"])], 1, 0),
         (Annotated[Decimal, Field(decimal_places=2)], Decimal("0.01"), Decimal("0.001")),
         (Annotated[int, pydantic.AfterValidator(lambda number: 1 // number)], 1, 0),
         (Annotated[int, pydantic.BeforeValidator(str.strip), annotated_types.Le(9)], 9, 10),
@@ -348,6 +357,11 @@ def test_a_host_checks_the_constraints_of_an_argument(kind: Any, good: Any, bad:
     as_argument(good, Any, kind)
     with pytest.raises(UsageError, match="was not called: argument request"):
         as_argument(bad, Any, kind)
+
+
+def test_a_constraint_that_pydantic_cannot_apply_refuses_nothing() -> None:
+    assert as_argument("(", Any, Annotated[str, Field(pattern="(")]) == "("
+    assert as_argument(1.5, Any, Annotated[float, Field(decimal_places=2)]) == 1.5
 
 
 def test_a_host_checks_each_of_any_number_of_arguments() -> None:

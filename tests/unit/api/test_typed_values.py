@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Hashable
 from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta, tzinfo
-from typing import Any, Generic, Literal, TypedDict, TypeVar
+from typing import Annotated, Any, Generic, Literal, TypedDict, TypeVar
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -140,6 +141,38 @@ def test_a_class_can_derive_from_a_generic_one() -> None:
         assert round_trip(kind, value) == value
 
 
+def page_of(argument: Any) -> Any:
+    return make_dataclass("Derived", [], bases=(Page[argument],))
+
+
+@pytest.mark.parametrize(
+    ("argument", "item"),
+    [
+        (pydantic.JsonValue, {"a": [1]}),
+        (Line | pydantic.JsonValue, {"a": 1}),
+        (pydantic.EmailStr, "ada@example.org"),
+        (Hashable, (1, 2)),
+        ("int", 1),
+        ("Tree | None", None),
+        (Annotated[int, ["unhashable"]], 1),
+        (int, "one"),
+    ],
+)
+def test_a_field_of_a_generic_base_takes_built_in_values_that_its_argument_cannot_convert(
+    argument: Any, item: Any
+) -> None:
+    kind = page_of(argument)
+    assert read(kind, {"items": [item]}) == round_trip(kind, kind([item])) == kind([item])
+
+
+def test_an_object_in_a_field_of_a_generic_base_must_fit_its_class() -> None:
+    kind = page_of(Line)
+    with pytest.raises(Unfit, match="not a valid Line"):
+        read(kind, {"items": [{"number": 1}]})
+    with pytest.raises(UsageError, match=r"items\[0\]\.count cannot be stored"):
+        round_trip(kind, kind([Line("one")]))
+
+
 def test_the_description_of_a_class_is_the_same_in_every_release() -> None:
     """Otherwise its snapshots would be void, although they may be all that is left of an aggregate's early events."""
     assert describe(Lines) == "(items:list[Any[]]=,title:Any[]=)"
@@ -164,6 +197,19 @@ def test_an_ordered_dict_keeps_its_order_even_beside_unknown_fields(library: str
     merged = decode_value(merge(codec, encode_value({"part": {"al": 1.0}, "new": 1}), data))
     assert (list(merged["part"]), merged["new"]) == (list(RANKING), 1)
     assert merge_all(codec, [encode_value({"part": {}})], [data]) == [data]
+
+
+def test_a_sqlmodel_class_is_stored_unless_it_is_a_table() -> None:
+    sqlmodel = pytest.importorskip("sqlmodel")
+
+    class Hero(sqlmodel.SQLModel):
+        name: str = sqlmodel.Field(primary_key=True)
+
+    class HeroRow(Hero, table=True): ...
+
+    assert round_trip(Hero, Hero(name="Ada")) == Hero(name="Ada")
+    with pytest.raises(UsageError, match="it is a table"):
+        round_trip(HeroRow, HeroRow(name="Ada"))
 
 
 # --- aliases ----------------------------------------------------------------------------------------------
@@ -205,7 +251,7 @@ def test_a_field_is_read_through_its_alias_and_written_under_its_name(library: s
     codec = TypedCodec(holder(library, list[Line | kind]))
     stored = encode_value({"part": [old]})
     assert codec.decode(stored).part[0].is_blocked
-    unblocked = codec.decode(encode_value({"part": [{**old, "is_blocked": False}]}))
+    unblocked = codec.decode(encode_value({"part": [{"is_blocked": False}]}))
     assert not unblocked.part[0].is_blocked
     assert decode_value(merge(codec, stored, codec.encode(unblocked))) == {"part": [{"is_blocked": False}]}
 
@@ -217,6 +263,51 @@ def test_an_alias_never_overrides_a_field_of_that_name() -> None:
         middle: int = Field(0, alias="centre")
 
     assert read(Swapped, {"left": 1, "right": 2, "centre": 3}).model_dump() == {"left": 1, "right": 2, "middle": 3}
+
+
+def test_an_alias_that_is_the_name_of_another_field_is_not_read() -> None:
+    fields = {"id": (str, Field(alias="_id")), "shop_id": (str | None, Field(None, alias="id"))}
+    model = pydantic.create_model("Member", **fields)
+    record = pydantic.dataclasses.dataclass(make_dataclass("Member", [("id", str), ("shop_id", *fields["shop_id"])]))
+    for kind in (model, record):
+        member = read(kind, {"id": "m1"})
+        assert (member.id, member.shop_id) == ("m1", None)
+        assert read(kind, {"id": "m1", "shop_id": "s1"}).shop_id == "s1"
+
+
+def test_a_write_keeps_an_alias_that_was_not_read() -> None:
+    """It may be a field that another version of the class has added."""
+    codec = TypedCodec(Plain)
+    stored = encode_value({"is_blocked": True, "blocked": "since May"})
+    assert codec.decode(stored).is_blocked
+    merged = merge(codec, stored, codec.encode(Plain(blocked=False)))
+    assert decode_value(merged) == {"is_blocked": False, "blocked": "since May"}
+
+
+@dataclass
+class AnnotatedRecord:
+    is_blocked: Annotated[bool, Field(alias="blocked")] = False
+
+
+class AnnotatedDict(TypedDict, total=False):
+    is_blocked: Annotated[bool, Field(alias="blocked")]
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [AnnotatedRecord, AnnotatedDict, make_dataclass("User", [("is_blocked", bool, Field(False, alias="blocked"))])],
+)
+def test_an_ordinary_class_in_a_model_is_read_through_its_aliases(kind: Any) -> None:
+    model = holder("pydantic", kind)
+    assert read(model, {"part": {"blocked": True}}).model_dump() == {"part": {"is_blocked": True}}
+
+
+def test_a_model_with_its_own_constructor_is_read_through_its_aliases() -> None:
+    class Constructed(Camel):
+        def __init__(self, **fields: Any) -> None:
+            super().__init__(**fields)
+
+    assert read(Constructed, {"isBlocked": True}).is_blocked
 
 
 def test_an_alias_applies_only_to_its_own_class_of_a_union() -> None:
