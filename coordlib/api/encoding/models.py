@@ -37,10 +37,6 @@ def dump_struct(struct: Any, *, keeps_order: bool) -> Any:
 def validate_model(kind: Any, stored: Any) -> Any:
     """Build a model, or a pydantic dataclass, from its fields by name. `renames` has already applied the aliases."""
     validate = kind.model_validate if is_model(kind) else kind.__pydantic_validator__.validate_python
-    if getattr(validate, "__module__", None) == "sqlmodel.main":  # SQLModel's override lacks the options below
-        if kind.model_config.get("table"):
-            raise TypeError("it is a table, whose objects belong to a session; use a SQLModel class without table=True")
-        validate = kind.__pydantic_validator__.validate_python
     return validate(stored, strict=False, by_alias=False, by_name=True)
 
 

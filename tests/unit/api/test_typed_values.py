@@ -199,19 +199,6 @@ def test_an_ordered_dict_keeps_its_order_even_beside_unknown_fields(library: str
     assert merge_all(codec, [encode_value({"part": {}})], [data]) == [data]
 
 
-def test_a_sqlmodel_class_is_stored_unless_it_is_a_table() -> None:
-    sqlmodel = pytest.importorskip("sqlmodel")
-
-    class Hero(sqlmodel.SQLModel):
-        name: str = sqlmodel.Field(primary_key=True)
-
-    class HeroRow(Hero, table=True): ...
-
-    assert round_trip(Hero, Hero(name="Ada")) == Hero(name="Ada")
-    with pytest.raises(UsageError, match="it is a table"):
-        round_trip(HeroRow, HeroRow(name="Ada"))
-
-
 # --- aliases ----------------------------------------------------------------------------------------------
 
 
