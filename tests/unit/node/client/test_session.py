@@ -705,3 +705,18 @@ def test_a_command_in_doubt_times_out_once_it_holds_up_the_commands_behind_it(cl
     client.call()
     (unblocked,) = client.flush()
     assert unblocked.acknowledged == unblocked.sequence
+
+
+def test_a_command_in_doubt_also_times_out_if_the_client_itself_holds_commands_back() -> None:
+    client = ready_client(Tuning(requests_unanswered_max=1))
+    doubted = client.call()
+    client.flush()
+    (resent,) = client.lead("n2")
+    doubt(client, resent)
+    held = client.call()
+    (resent,) = client.tick(module.IN_DOUBT_RESEND_MS)
+    assert doubted.error is None
+    doubt(client, resent)
+    (unblocked,) = client.tick(1)
+    assert isinstance(doubted.error, CommitTimeout)
+    assert unblocked.request_id == held.request_id
