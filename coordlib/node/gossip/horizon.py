@@ -85,6 +85,10 @@ class Horizon:
         """Record that this replica has every change that `member` had at `time_ms`."""
         self._caught_up_ms[member] = time_ms
 
+    @property
+    def caught_up_members(self) -> Iterable[str]:
+        return self._caught_up_ms.keys()
+
     def note_synced(self, time_ms: int) -> None:
         """Record that this replica has every change that a majority had at `time_ms`."""
         if time_ms > self._synced_ms:

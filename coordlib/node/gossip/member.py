@@ -20,7 +20,7 @@ A client's flush is completed as follows:
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
@@ -52,7 +52,8 @@ class MemberGossip(Gossip):
     The member's side of the gossip protocol, which replicates all eventual maps.
 
     Args:
-        quorum: Returns the size of a majority of the members.
+        quorum: Returns the size of a majority of the members, including learners.
+        has_majority_of_voters: Returns True if the given members and this one include a majority of the voters.
         saved: The maps as loaded from disk, or None if this member has no disk.
 
     Attributes:
@@ -69,12 +70,14 @@ class MemberGossip(Gossip):
         scheduler: WorkScheduler,
         *,
         quorum: Callable[[], int],
+        has_majority_of_voters: Callable[[Iterable[str]], bool],
         saved: SavedMaps | None,
     ) -> None:
         horizon = Horizon(replica, tuning.eventual_memory_ms, lambda: INT_MAX if self._awaits_etcd else quorum())
         super().__init__(node, out, replica, horizon)
         self.wanted_horizon_ms = 0
         self._scheduler = scheduler
+        self._has_majority_of_voters = has_majority_of_voters
         self._saving = SaveProgress(replica, self.horizon, has_disk=saved is not None)
         self._are_maps_in_etcd = False  # True if this member keeps its maps in etcd rather than on a disk
         self._awaits_etcd = False  # it has not loaded them from there yet, so no majority can put it in sync
@@ -195,8 +198,14 @@ class MemberGossip(Gossip):
         was_ever_in_sync = self._was_ever_in_sync
         self.horizon.note_caught_up(member, reply.time_ms)
         super()._note_caught_up(member, reply)
+        self._note_majority_of_voters()
         if not was_ever_in_sync:
             self._schedule_all_answers()  # clients may be waiting to load their maps
+
+    def _note_majority_of_voters(self) -> None:
+        """Count as having been in sync once a majority of the voters is read, because a learner may never start."""
+        if not self._awaits_etcd and self._has_majority_of_voters(self.horizon.caught_up_members):
+            self.horizon.note_synced(1)  # the earliest time that does not mean never
 
     @property
     def _was_ever_in_sync(self) -> bool:
@@ -210,6 +219,8 @@ class MemberGossip(Gossip):
             # Poll the other members even if there are no maps yet, so that the new client sees that we are in sync.
             self._get_or_add_peer(source, now)
             self._ask_members(now)
+        if not self._was_ever_in_sync:
+            self._note_majority_of_voters()  # this member may be the only voter
         super()._receive_query(source, query, now)
 
     def _answer_peer(self, source: Source, now: int, *, is_overdue: bool = False) -> None:

@@ -58,7 +58,16 @@ class Node:
         tuning = Tuning(eventual_memory_ms=MEMORY_MS)
         self.scheduler = Mock()
         self.gossip: Any = (
-            MemberGossip(links, self.out, self.replica, tuning, self.scheduler, quorum=lambda: quorum, saved=saved)
+            MemberGossip(
+                links,
+                self.out,
+                self.replica,
+                tuning,
+                self.scheduler,
+                quorum=lambda: quorum,
+                has_majority_of_voters=lambda _: False,
+                saved=saved,
+            )
             if is_member
             else ClientGossip(links, self.out, self.replica, tuning)
         )
