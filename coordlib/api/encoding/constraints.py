@@ -240,4 +240,7 @@ def _satisfies(constraint: Any, value: Any) -> bool:
     if type(constraint).__name__ == "Timezone" and constraint.tz is None:
         return value.tzinfo is None
     arguments = {name: getattr(constraint, name, None) for name in _TESTS}
-    return all(_TESTS[name](value, argument) for name, argument in arguments.items() if argument is not None)
+    try:
+        return all(_TESTS[name](value, argument) for name, argument in arguments.items() if argument is not None)
+    except TypeError:  # it does not apply to this value, as with a naive bound and an aware datetime
+        return True

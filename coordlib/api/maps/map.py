@@ -352,7 +352,8 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         Atomically remove `key` and return its value. If the key is missing, return `default` or raise KeyMissing.
 
         Raises:
-            ValueUnreadable: The value does not fit the map's `value_type` or codec. It stays in the map.
+            ValueUnreadable: The value does not fit the map's `value_type` or codec. It stays in the map. If this map
+                object has neither, and so another codec wrote the value, it is removed and put back without its ttl.
         """
         return self._node.run(self._pop_gen(key, default, guard), "maps.pop", self.name)
 

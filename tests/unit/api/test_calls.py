@@ -333,6 +333,7 @@ NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
         (Annotated[str, Field(pattern="^a", max_length=2)], "ab", "b"),
         (Annotated[str, pydantic.StringConstraints(strip_whitespace=True, min_length=1)], "a", " "),
         (Annotated[str, Field(pattern="^(?!x)")], "a", "x"),
+        (Annotated[datetime, Field(gt=NOON.replace(tzinfo=None))], NOON, NOON.replace(tzinfo=None)),
         (Annotated[int, Field(gt=0), pydantic.AfterValidator(lambda _, info: info.data["limit"])], 1, 0),
         (Annotated[Decimal, Field(decimal_places=2)], Decimal("0.01"), Decimal("0.001")),
         (Annotated[int, pydantic.AfterValidator(lambda number: 1 // number)], 1, 0),
