@@ -12,10 +12,22 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 
 from coordlib.api.activities import POLL_SECONDS
+from coordlib.api.locks.grants import GrantState
+from coordlib.api.locks.holds import context_holds
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import OpGen, Pause
 
-__all__ = ["wait_while_gen"]
+__all__ = ["enclosing_locks", "wait_while_gen"]
+
+
+def enclosing_locks() -> list[str]:
+    """
+    Return the names of the locks and elections that the caller still holds, oldest first.
+
+    A lost lock protects nothing any more, and one from `acquire()` may have been forgotten long ago.
+    """
+    acquisitions = [hold.acquisition for hold in context_holds()]
+    return [each.spec.name for each in acquisitions if each.state in (GrantState.HELD, GrantState.SUSPENDED)]
 
 
 def wait_while_gen(is_running: Callable[[], bool]) -> OpGen[None]:

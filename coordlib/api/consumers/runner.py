@@ -20,12 +20,11 @@ from typing import Final, Self, TypeVar
 
 from coordlib.api.activities import HUNG_MS, Activities, Activity, ActivityKind
 from coordlib.api.base import AsyncBlock, Node, ensure_running
-from coordlib.api.block_exit import wait_while_gen
+from coordlib.api.block_exit import enclosing_locks, wait_while_gen
 from coordlib.api.consumers.hung_calls import HungCallDetector
 from coordlib.api.consumers.stuck import StuckConsumers
 from coordlib.api.consumers.worker import Worker
 from coordlib.api.context.independence import IndependentBlock
-from coordlib.api.locks.holds import context_holds
 from coordlib.api.routing import root_of
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.subscriptions import BatchSubscription
@@ -327,7 +326,7 @@ class ThreadRunner(Runner):
             return
         while thread.is_alive() and self._hung_calls.error is None and not sys.is_finalizing():
             thread.join(CHECK_SECONDS)
-        if context_holds():
+        if enclosing_locks():
             run(self._node, wait_while_gen(thread.is_alive))
 
     def __enter__(self) -> Self:
@@ -417,7 +416,7 @@ class TaskRunner(Runner, AsyncBlock):
 
     async def _wait_under_lock(self, task: asyncio.Task[None]) -> None:
         """If the caller holds a lock, wait until neither the cancelled `task` nor its thread is running a handler."""
-        if context_holds():
+        if enclosing_locks():
             await arun(self._node, wait_while_gen(lambda: not task.done() or self._is_working))
 
     async def __aenter__(self) -> Self:

@@ -28,12 +28,11 @@ from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 
 from coordlib.api.activities import HUNG_MS, Activity, ActivityKind
 from coordlib.api.base import ABSENT, Absent, Node, Revision, ask_gen, encode_name, ensure_running
-from coordlib.api.block_exit import wait_while_gen
+from coordlib.api.block_exit import enclosing_locks, wait_while_gen
 from coordlib.api.buffer.paging import scan_gen
 from coordlib.api.encoding.codec import Span, decode_key
 from coordlib.api.feeds.feed import RETRY_SECONDS
 from coordlib.api.feeds.iterators import AsyncFeedIterator, FeedIterator, FeedIteratorBase
-from coordlib.api.locks.holds import context_holds
 from coordlib.api.maps.changes import MapFeed, changes_query, check_callable, revision_gen
 from coordlib.api.maps.known_keys import KnownKeys
 from coordlib.api.owners import Owner, has_finished, runs_in_parallel
@@ -628,11 +627,11 @@ class Watch(WatchBase[K, V], FeedIterator[Change[K, V]]):
         return self
 
     def __enter__(self) -> Self:
-        if self._has_callback and running_loop() is not None and (holds := context_holds()):
+        if self._has_callback and running_loop() is not None and (locks := enclosing_locks()):
             self.close()
             raise FlavourError(
                 f"the watch of map {self._name!r} was closed, because its callback could outlive the lock "
-                f"{holds[-1].acquisition.spec.name!r}: a plain `with` in a coroutine cannot wait for it. Use an "
+                f"{locks[-1]!r}: a plain `with` in a coroutine cannot wait for it. Use an "
                 "AsyncCluster and `async with`, or run both blocks on a thread"
             )
         return self

@@ -66,3 +66,25 @@ def test_a_task_waits_under_a_lock_for_a_handler_that_outlasts_its_cancellation(
 
     run_simulated(main)
     assert log[1:] == ["handler", "block"]
+
+
+def test_a_forgotten_lock_that_has_expired_does_not_make_a_block_wait() -> None:
+    log: list[str] = []
+
+    def on_paid(event: object) -> None:
+        log.append("begun")
+        time.sleep(100)
+        log.append("handler")
+
+    def main(cluster: coordlib.Cluster) -> None:
+        lock = cluster.lock("export", ttl=1)
+        lock.acquire()
+        time.sleep(5)
+        cluster.stream("order").append(("Paid", {}))
+        with cluster.consumer_group("name", {"Paid": on_paid}):
+            while not log:
+                time.sleep(0.1)
+        assert log == ["begun"]
+        time.sleep(100)
+
+    run_simulated(main)
