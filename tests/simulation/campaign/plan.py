@@ -40,7 +40,7 @@ FORMING_MS = 4_000
 SHARDED_EVERY = 20  # seeds 10, 30, 50 and so on have shards
 SEPARATE_FOUNDERS_SHARE = 0.1
 OPEN_SNAPSHOTS_SHARE = 0.15
-OPEN_SNAPSHOTS_TUNING: Final = Tuning(snapshot_entries=3, chunk_size_bytes=200)
+OPEN_SNAPSHOTS_TUNING: Final = Tuning(snapshot_entries=1, chunk_size_bytes=200)
 MOVES_SHARE: Final = 0.1
 OPERATOR_SHARE = 0.2
 ETCD_SEEDS: Final = range(17, 1 << 64, 20)  # the seeds that keep their log in etcd
