@@ -1,13 +1,13 @@
 """
-Check that a growing state cannot get a member killed at its memory limit. This needs Linux and root.
+Check that no writes can get a member killed at its memory limit. This needs Linux and root.
 
 Each of three members runs in a control group of its own, either in `coordlib serve` or beside an idle application.
-Several threads fill the state with new keys until they are refused, while a follower is away. The follower then catches
-up, and the threads delete their keys and fill the state again. With `--rounds`, the follower also returns with an old
-state, and has to load a second one beside it.
+Several threads write one of the `LOADS`. In each round, a follower is first paused and later killed while they write,
+so that it has to catch up from an old state, once in the same process and once after a restart.
 
-A run fails if the kernel kills a process, the client loses the lock that it holds throughout, or deleting keys does not
-make room again.
+A run fails if the kernel kills a process, the leader changes, the client loses the lock that it holds throughout, or
+deleting keys does not make room again. It prints each member's peak resident memory and, in brackets, by how much that
+exceeds the largest state. With shards, these are the figures of the largest process and the largest shard.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import product
-from typing import Final, cast
+from typing import Any, Final, cast
 
 import coordlib
 from coordlib.node.client.driver import ClientDriver
@@ -38,6 +38,7 @@ __all__ = ["main"]
 
 WRITERS: Final = 12
 BATCH_BYTES: Final = 200_000  # roughly how much one write adds to the state, unless a single value is larger
+TTL_SECONDS: Final = 1
 SERVE: Final = ("-m", "coordlib", "serve")
 APPLICATION: Final = (
     "-c",
@@ -45,6 +46,7 @@ APPLICATION: Final = (
     "signal.signal(signal.SIGTERM, lambda *_: sys.exit())\n"
     "with coordlib.Cluster.from_env(): signal.pause()",
 )
+PROGRAMS: Final = {"alone": SERVE, "beside-an-application": APPLICATION}
 
 
 class LimitedHost:
@@ -54,21 +56,26 @@ class LimitedHost:
         self.group = group
         self._command = group.wrap(sys.executable, *program)
         self._environment = {**os.environ, **environment}
+        self.peak_bytes = 0  # of the largest process, which is a member
         self.start()
+
+    def measure(self) -> None:
+        self.peak_bytes = max(self.group.peak_resident_bytes(), self.peak_bytes)
 
     def start(self) -> None:
         self._process = subprocess.Popen(
             self._command, env=self._environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
         )
 
-    def stop(self, number: int = signal.SIGTERM) -> None:
-        self.group.send_signal(number)
+    def kill(self) -> None:
+        self.measure()
+        self.group.send_signal(signal.SIGKILL)
         self._process.wait()
         until(lambda: not self.group.processes())
 
 
-def _fill(documents: coordlib.Map[int, bytes], value_bytes: int) -> int:
-    """Write new keys until the cluster refuses them for lack of memory, and return the size of a shard's room."""
+def _fill(documents: coordlib.Map[int, bytes], value_bytes: int) -> None:
+    """Write new keys until the cluster refuses them for lack of memory."""
     batch_size = max(1, BATCH_BYTES // (value_bytes + 160))
     first = 0
     while True:
@@ -76,42 +83,138 @@ def _fill(documents: coordlib.Map[int, bytes], value_bytes: int) -> int:
             documents.update({key: os.urandom(value_bytes) for key in range(first, first + batch_size)})
         except coordlib.QuotaExceeded as error:
             assert error.details["limit"] == MEMORY_LIMIT_NAME, error
-            return int(error.details["maximum"])
+            return
         first += batch_size
 
 
-def _refill(cluster: coordlib.Cluster, value_bytes: int) -> int:
-    """Delete all keys, fill the state again, and return the size of a shard's room."""
+def _refill(cluster: coordlib.Cluster, _total_bytes: int, *, value_bytes: int) -> None:
+    """Delete all keys, and fill the room again."""
     maps = [cluster.map(f"documents-{number}") for number in range(WRITERS)]
     for documents in maps:
         documents.clear()
     with ThreadPoolExecutor(WRITERS) as pool:
-        rooms = list(pool.map(partial(_fill, value_bytes=value_bytes), maps))
+        list(pool.map(partial(_fill, value_bytes=value_bytes), maps))
     assert any(maps), "deleting keys has not made room"
-    return rooms[0]
 
 
-def _has_caught_up(cluster: coordlib.Cluster, name: str) -> bool:
-    for shard in cluster._node.shards:
-        statuses = cast(ClientDriver, shard.driver).ask_status(timeout_seconds=5)
-        indexes = {member: status.get("applied_index", 0) for member, status in statuses.items()}
-        if name not in indexes or indexes[name] < max(indexes.values()):
+def _write(put: Callable[[], object], count: int) -> None:
+    """Call `put` from several threads until the cluster has accepted it `count` times."""
+
+    def is_accepted() -> bool:
+        try:
+            put()
+        except coordlib.QuotaExceeded, coordlib.Overloaded:
+            return False
+        return True
+
+    with ThreadPoolExecutor(WRITERS) as pool:
+        list(pool.map(lambda _: until(is_accepted, seconds=60), range(count)))
+
+
+def _overwrite(cluster: coordlib.Cluster, total_bytes: int, *, value_bytes: int) -> None:
+    reports = cluster.map("reports")
+    _write(lambda: reports.put("latest", os.urandom(value_bytes)), total_bytes // value_bytes)
+
+
+def _overwrite_in_full_room(cluster: coordlib.Cluster, total_bytes: int, *, value_bytes: int) -> None:
+    if not cluster.map("reports"):
+        cluster.map("reports").put("latest", os.urandom(value_bytes))
+        _refill(cluster, total_bytes, value_bytes=2000)
+    _overwrite(cluster, total_bytes, value_bytes=value_bytes)
+
+
+def _expire(cluster: coordlib.Cluster, total_bytes: int, *, value_bytes: int) -> None:
+    pages = cluster.map("pages")
+    _write(lambda: pages.put(os.urandom(8), os.urandom(value_bytes), ttl=TTL_SECONDS), total_bytes // value_bytes)
+
+
+LOADS: Final[dict[str, Callable[[coordlib.Cluster, int], None]]] = {
+    "overwrite-100kB": partial(_overwrite, value_bytes=100_000),
+    "overwrite-1MB": partial(_overwrite, value_bytes=1_000_000),
+    "overwrite-in-full-room": partial(_overwrite_in_full_room, value_bytes=1_000_000),
+    "expire-200kB": partial(_expire, value_bytes=200_000),
+    "refill-20B": partial(_refill, value_bytes=20),
+    "refill-2kB": partial(_refill, value_bytes=2000),
+    "refill-500kB": partial(_refill, value_bytes=500_000),
+}
+"""Each load is called with the number of bytes to write. A refill writes as much as fits instead."""
+
+
+def _statuses(cluster: coordlib.Cluster, only: str = "") -> list[dict[str, dict[str, Any]]]:
+    """Return the members' statuses by name, for each shard."""
+    return [cast(ClientDriver, shard.driver).ask_status(timeout_seconds=5, only=only) for shard in cluster._node.shards]
+
+
+def _has_caught_up(cluster: coordlib.Cluster) -> bool:
+    for statuses in _statuses(cluster):
+        indexes = [status.get("applied_index", 0) for status in statuses.values()]
+        if len(indexes) < 3 or min(indexes) < max(*indexes, 1):
             return False
     return True
 
 
-def _exercise(follower: LimitedHost, cluster: coordlib.Cluster, value_bytes: int, rounds: int) -> int:
-    """Fill the state while holding a lock, and return the size of a shard's room."""
+def _terms(cluster: coordlib.Cluster) -> list[int]:
+    return [max((status["term"] for status in statuses.values()), default=0) for statuses in _statuses(cluster)]
+
+
+def _exercise(follower: LimitedHost, cluster: coordlib.Cluster, write: Callable[[], None], rounds: int) -> None:
+    """Call `write` while the follower is present, paused and down, and hold a lock throughout."""
+
+    def wait_for_follower() -> None:
+        until(lambda: follower.group.kill_count() or _has_caught_up(cluster), seconds=120)
+
     with cluster.lock("held"):  # raises at the end if the lock has been lost
+        wait_for_follower()
+        terms = _terms(cluster)
+        write()
         for _ in range(rounds):
-            follower.stop()
-            _refill(cluster, value_bytes)
+            follower.group.send_signal(signal.SIGSTOP)
+            write()
+            follower.group.send_signal(signal.SIGCONT)
+            wait_for_follower()
+            follower.kill()
+            write()
             follower.start()
-            until(lambda: _has_caught_up(cluster, "c") or follower.group.kill_count(), seconds=120)
-        return _refill(cluster, value_bytes)
+            wait_for_follower()
+        assert _terms(cluster) == terms, "the leader has changed"
 
 
-def _run(limit_mb: int, program: Sequence[str], value_bytes: int, *, rounds: int, shards: int) -> bool:
+class Peaks:
+    """The largest state of a shard, and the most memory that the processes of one host have used together."""
+
+    def __init__(self, cluster: coordlib.Cluster, hosts: Sequence[LimitedHost]) -> None:
+        self._cluster = cluster
+        self._hosts = hosts
+        self.state_bytes = 0
+        self.host_bytes = 0
+
+    def _measure(self) -> None:
+        for host in self._hosts:
+            host.measure()
+            self.host_bytes = max(self.host_bytes, host.group.anonymous_bytes())
+        for statuses in _statuses(self._cluster, only="a"):
+            for status in statuses.values():
+                self.state_bytes = max(self.state_bytes, status.get("state", {}).get("state_bytes", 0))
+
+    @contextmanager
+    def measuring(self) -> Iterator[None]:
+        has_finished = threading.Event()
+
+        def sample() -> None:
+            while not has_finished.wait(0.05):
+                self._measure()
+            self._measure()
+
+        with ThreadPoolExecutor(1) as pool:
+            sampling = pool.submit(sample)
+            try:
+                yield
+            finally:
+                has_finished.set()
+            sampling.result()
+
+
+def _run(limit_mb: int, program: str, load: str, *, rounds: int, shards: int) -> bool:
     """Run one combination, print its result, and return True if it has passed."""
     endpoints = free_endpoints(["a", "b", "c"], shards)
     with ExitStack() as stack:
@@ -129,46 +232,39 @@ def _run(limit_mb: int, program: Sequence[str], value_bytes: int, *, rounds: int
                 "COORDLIB_PRIORITY": "0" if name == "c" else "1",  # so that c is a follower
                 "COORDLIB_SHARDS": str(shards),
             }
-            hosts[name] = LimitedHost(group, program, environment)
-            stack.callback(hosts[name].stop, signal.SIGKILL)
+            hosts[name] = LimitedHost(group, PROGRAMS[program], environment)
+            stack.callback(hosts[name].kill)
         cluster = stack.enter_context(coordlib.connect(list(endpoints.values()), cluster="shop", secret=SECRET))
-
-        samples = [0]
-        has_finished = threading.Event()
-
-        def sample_memory() -> None:
-            while not has_finished.wait(0.02):
-                samples.extend(host.group.anonymous_bytes() for host in hosts.values())
-
-        sampler = threading.Thread(target=sample_memory)
-        sampler.start()
+        peaks = Peaks(cluster, list(hosts.values()))
+        failure = ""
         try:
-            outcome = f"room {_exercise(hosts['c'], cluster, value_bytes, rounds) >> 20} MiB"
-            has_passed = True
+            with peaks.measuring():
+                _exercise(hosts["c"], cluster, partial(LOADS[load], cluster, (limit_mb << 20) // 2), rounds)
         except (coordlib.CoordError, AssertionError) as error:
-            outcome = repr(error)
-            has_passed = False
-        finally:
-            has_finished.set()
-            sampler.join()
-        kill_count = sum(host.group.kill_count() for host in hosts.values())
-    where = "alone" if program == SERVE else "beside an application"
+            failure = repr(error)
+        if killed := [name for name, host in hosts.items() if host.group.kill_count()]:
+            failure = f"killed {', '.join(killed)}. {failure}"
+    members = ", ".join(
+        f"{name} {host.peak_bytes >> 20} ({(host.peak_bytes - peaks.state_bytes) >> 20:+})"
+        for name, host in hosts.items()
+    )
     print(
-        f"{limit_mb} MiB, {where}, values of {value_bytes} B: {outcome}, peak {max(samples) >> 20} MiB, "
-        f"{kill_count} killed",
+        f"{limit_mb} MiB, {program}, {load}: state {peaks.state_bytes >> 20}, {members}, "
+        f"a host's anonymous memory {peaks.host_bytes >> 20}: {f'FAILED: {failure}' if failure else 'ok'}",
         flush=True,
     )
-    return has_passed and not kill_count
+    return not failure
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--limits", type=int, nargs="+", default=[128, 256, 512], help="in MiB")
-    parser.add_argument("--values", type=int, nargs="+", default=[20, 2000, 500_000], help="their sizes in bytes")
-    parser.add_argument("--rounds", type=int, default=1, help="how often the follower restarts")
+    parser.add_argument("--loads", nargs="+", choices=LOADS, default=list(LOADS))
+    parser.add_argument("--programs", nargs="+", choices=PROGRAMS, default=list(PROGRAMS))
+    parser.add_argument("--rounds", type=int, default=1, help="how often the follower is paused and restarted")
     parser.add_argument("--shards", type=int, default=1)
     arguments = parser.parse_args()
-    combinations = product(arguments.limits, (SERVE, APPLICATION), arguments.values)
+    combinations = product(arguments.limits, arguments.programs, arguments.loads)
     results = [_run(*combination, rounds=arguments.rounds, shards=arguments.shards) for combination in combinations]
     return 0 if all(results) else 1
 

@@ -38,6 +38,15 @@ class ControlGroup:
         """Return the memory that the processes use, without the page cache."""
         return self._statistic("memory.stat", "rss" if self._is_v1 else "anon")
 
+    def peak_resident_bytes(self) -> int:
+        """Return the highest resident memory that any one of the running processes has had."""
+        peaks_kb = [0]
+        for pid in self.processes():
+            with suppress(FileNotFoundError, ProcessLookupError):
+                lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+                peaks_kb.extend(int(line.split()[1]) for line in lines if line.startswith("VmHWM:"))
+        return max(peaks_kb) << 10
+
     def kill_count(self) -> int:
         """Return the number of processes that the kernel has killed at the memory limit."""
         return self._statistic("memory.oom_control" if self._is_v1 else "memory.events", "oom_kill")
