@@ -65,7 +65,7 @@ from coordlib.machine.table import BytesTable, Reclaimer, Table
 from coordlib.machine.transactions import Transactions
 from coordlib.quotas import Quotas
 
-__all__ = ["KINDS", "Machine"]
+__all__ = ["KINDS", "Machine", "begin_outline"]
 
 K = TypeVar("K", bound=Kind)
 
@@ -118,6 +118,8 @@ class Machine:
 
     Attributes:
         applied_index: The index of the last applied entry.
+        is_loading: True from `clear` until a snapshot has been restored. The state is empty in the meantime, so it must
+            not be applied to, saved or shown to clients.
         applied_commands: The types of command, by number, that this process has executed. It is not replicated.
         sessions: The current `Sessions`.
         lookup: Returns the stored reply to a request, if there is one. It is `sessions.lookup`.
@@ -135,6 +137,7 @@ class Machine:
         contacts: Contacts = dict,
     ) -> None:
         self.applied_index = 0
+        self.is_loading = False
         self.applied_commands: set[int] = set()
         self._admit_events = admit_events
         self._reclaimer = Reclaimer()  # frees discarded data gradually, see `free_slice`
@@ -537,16 +540,28 @@ class Machine:
         def finish() -> None:
             if not restore.has_header:
                 raise RemoteProtocolError("the snapshot has no header")
-            self.close_cursors()
-            replaced = self._context
-            self._install(restore.context)
-            for kind in replaced.kinds.values():
-                for table in kind.tables().values():
-                    if isinstance(table, Table):
-                        table.clear()  # so that the reclaimer frees it incrementally
-            self.applied_index = restore.context.index
+            self._replace_state(restore.context)
+            self.is_loading = False
 
         return SnapshotSink(restore.load, finish, restore.event_range)
+
+    def clear(self) -> None:
+        """Discard the state, to make room for a snapshot. Call `free_slice` until it has been freed."""
+        self._replace_state(_new_context(self.limits, self._reclaimer))
+        self.is_loading = True
+
+    def _replace_state(self, context: Context) -> None:
+        self.close_cursors()
+        replaced = self._context
+        self._install(context)
+        self.applied_index = context.index
+        for kind in replaced.kinds.values():
+            for table in kind.tables().values():
+                if isinstance(table, Table):
+                    table.clear()  # so that the reclaimer frees it incrementally
+        # The kinds and their context form cycles, which could keep the rest of the data until a full collection.
+        for kind in replaced.kinds.values():
+            vars(kind).clear()
 
     # --- verification -------------------------------------------------------------------------------------
 
@@ -574,6 +589,17 @@ class Machine:
             kind.check_invariants()
             size += sum([table.size_bytes for table in kind.tables().values() if isinstance(table, BytesTable)])
         invariant(size == self._context.size_bytes, "size of the state")
+
+
+def begin_outline() -> SnapshotSink:
+    """Return a sink that checks a snapshot and finds out which events it needs, but skips its tables."""
+    restore = _Restore(Reclaimer())
+
+    def load(block: Block, fields: list[Any]) -> None:
+        if block is not Block.TABLE:
+            restore.load(block, fields)
+
+    return SnapshotSink(load, lambda: None, restore.event_range)
 
 
 def _unknown_snapshot_error(name: str) -> UnknownSnapshot:

@@ -6,6 +6,7 @@ It can be imported on any system. A feature that the system lacks raises an erro
 The modules that wrap system calls are exported here, so callers write `system.sync(...)`. These others are imported by
 their own names:
 
+* `allocator` returns freed memory to the operating system.
 * `cgroups` reads a member's memory limit, and the processes of its service.
 * `fork` resets coordlib's state in a forked child.
 * `guardian` runs a command whose descendants cannot outlive this process.

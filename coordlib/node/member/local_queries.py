@@ -138,8 +138,8 @@ class LocalService:
             waiting.askers[source, query.number] = None
 
     def _has_applied(self, index: int) -> bool:
-        """Return True if this member has applied the log up to `index`. Always return False before the first term."""
-        return self._log.term > 0 and self._machine.applied_index >= index
+        """Return True if this member has applied the log up to `index`, knows a term, and is not loading a snapshot."""
+        return self._log.term > 0 and self._machine.applied_index >= index and not self._machine.is_loading
 
     def _quiet_until(self, waiting: _WaitingQuery) -> MachineProgress:
         """
@@ -265,7 +265,8 @@ class LocalService:
                 self._defer(source, number, body, partial(self._answer_deferred, source, number, body, quiet))
 
     def _answer_deferred(self, source: bytes, number: int, body: bytes, quiet: MachineProgress, now: int) -> None:
-        self._reply(source, number, self._machine.query(body, quiet=quiet))
+        reply = _CANNOT_ANSWER if self._machine.is_loading else self._machine.query(body, quiet=quiet)
+        self._reply(source, number, reply)
 
     def _reply(self, source: bytes, number: int, reply: bytes) -> None:
         self._scheduler.charge(source, len(reply))
