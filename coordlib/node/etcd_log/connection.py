@@ -332,8 +332,9 @@ def _tls_context(address: EtcdAddress) -> ssl.SSLContext:
 
 def _read_password(address: EtcdAddress) -> str:
     try:
-        return address.password or Path(address.password_file).read_text("utf-8", "replace").rstrip("\r\n")
-    except OSError as error:
-        # Anything but an absolute path may be the password itself.
+        return address.password or Path(address.password_file).read_text("utf-8-sig").rstrip("\r\n")
+    except (OSError, UnicodeDecodeError) as error:
+        # Anything but an absolute path may be the password itself, and a decoding error quotes a byte of it.
         shown = address.password_file if Path(address.password_file).is_absolute() else "***"
-        raise _WrongSetting(f"cannot read password_file {shown}: {error.strerror}") from None
+        reason = error.strerror if isinstance(error, OSError) else "it is not valid UTF-8. Save it in that encoding"
+        raise _WrongSetting(f"cannot read password_file {shown}: {reason}") from None

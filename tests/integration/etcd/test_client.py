@@ -8,6 +8,7 @@ import socket
 import threading
 from collections.abc import Iterator
 from contextlib import closing
+from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
 
@@ -173,6 +174,20 @@ def test_the_error_names_the_wrong_setting(
     assert advice in failure.reason
     assert PASSWORD not in failure.reason
     assert failure.is_final == is_final
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_password_file_must_be_utf_8(secured: Secured, tmp_path: Path, encoding: str) -> None:
+    path = tmp_path / "password"
+    path.write_text(f"{PASSWORD}\r\n", encoding)
+    with client_of(re.sub("me:.*@", "me@", secured.url) + f"&password_file={path}") as client:
+        reply = next(replies(client, PUT))
+    if encoding == "utf-16":
+        assert isinstance(reply, Failed) and reply.is_final
+        assert f"password_file {path}: it is not valid UTF-8" in reply.reason
+    else:
+        assert not isinstance(reply, Failed)
 
 
 @pytest.mark.slow
