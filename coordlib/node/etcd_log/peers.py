@@ -90,6 +90,10 @@ class EtcdPeers:
         """Return the names of the members that are connected to this member and accept its messages."""
         return [name for name, peer in self._peers.known.items() if peer.is_up and peer.is_trusted]
 
+    def is_up(self, name: str) -> bool:
+        """Return True if this member's connection to `name` works, whether or not the opposite one does."""
+        return self._peers.known[name].is_up
+
     def unreachable(self) -> list[str]:
         """Return the sorted names of the other registered members that are neither connected nor too old."""
         return sorted(self.members.keys() - {self._record.name, *self.connected(), *self.too_old})
