@@ -38,6 +38,9 @@ class MonitoredNode(Protocol):
     def is_connected(self) -> bool:
         """Return True if every shard has a connected session. Start the node if necessary, but do not wait for it."""
 
+    def version_problem(self) -> str:
+        """Return why this process's own version of the member keeps it from being ready in some shard, or ""."""
+
     def run(self, operation: OpGen[T]) -> T:
         """Send the requests that the generator `operation` yields, and return its result."""
 

@@ -243,6 +243,8 @@ class _Site:
             return 503, "no contact with a leader"
         if not all(shard.get("is_current", True) for shard in shards):
             return 503, "the member is catching up"
+        if problem := self._node.version_problem():
+            return 503, problem
         return 200, "ok"
 
     def guarded(self, answer: Callable[[Request], Response]) -> Endpoint:

@@ -89,6 +89,9 @@ class Supervisor:
         problem: The end of the client's message "the member of this host does not answer: ...". While the member is
             healthy, this is a hint in case it stops answering.
         final_problem: The reason why the member will not be restarted, or "" if it will be.
+        version_problem: Why the member that answers, if any, does not show that this process's own version of the
+            member works, or "" if it does. The process is not ready while this is set.
+        has_checked: Set after the first check of the member. Until then, `version_problem` is provisional.
     """
 
     def __init__(self, settings: MemberSettings, *, has_run: bool, is_inherited: bool) -> None:
@@ -101,6 +104,8 @@ class Supervisor:
         self.start_error: CoordError | None = None
         self.problem = "it is starting: do its disk and the name server answer?"
         self.final_problem = ""
+        self.version_problem = ""
+        self.has_checked = Flag()
         self._settings = settings
         self._client: SupervisingClient
         self._thread: threading.Thread | None = None
@@ -151,6 +156,7 @@ class Supervisor:
         while not self._stopping.is_set():
             now = monotonic_ms()
             is_up = self._check_member_and_connection(now)
+            self.has_checked.set()
 
             # Once the client has had a session for `SETTLE_MS`, the start no longer waits for this host's member.
             if not self._client.view.session_id:

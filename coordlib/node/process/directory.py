@@ -274,10 +274,10 @@ class MemberDirectory:
         """Return True if the file that `attach` locked has not been deleted or replaced since."""
         return self._is_same_file(lock, _file_name(version))
 
-    def mark_failed(self, version: MemberVersion) -> None:
-        """Record that a member could not start with `version`, so that `choose_version` prefers any other version."""
+    def mark_failed(self, version: MemberVersion, *, has_failed: bool = True) -> None:
+        """Record whether a member could not start with `version`. If so, `choose_version` prefers any other version."""
         with self._locking_attachments(), open(f"{self.path}/{_file_name(version)}", "r+b") as file:
-            _write_record(file.fileno(), asdict(replace(version, has_failed=True)))
+            _write_record(file.fileno(), asdict(replace(version, has_failed=has_failed)))
 
     def was_closed(self, version: MemberVersion) -> bool:
         """

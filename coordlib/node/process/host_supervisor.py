@@ -20,6 +20,9 @@ then starts the next one (see `server`):
 
 Invariant: once a cluster object has seen its member in a cluster (`has_run`), it never starts a member that could form
 another cluster.
+
+Invariant: a member of another version never makes a cluster object ready whose own version is about to be tried, or
+has failed to start (`version_problem`). A deployment would otherwise continue, and end that member too.
 """
 
 from __future__ import annotations
@@ -57,6 +60,9 @@ _DATA_LOST: Final = (
     "the directory back, or run `coordlib members replace` or `coordlib restore`"
 )
 
+_VERSION_PENDING: Final = "the member has yet to start with the code and settings of this process"
+_VERSION_FAILED: Final = "the member could not start with the code and settings of this process: see the log"
+
 
 class HostSupervisor(Supervisor):
     """
@@ -87,6 +93,7 @@ class HostSupervisor(Supervisor):
         self._made_ms = made_ms + RELEASE_OFFSET_MS
         self._is_inherited = is_inherited
         self._make_server = make_server
+        self.version_problem = _VERSION_PENDING
 
         # This cluster object's place in the directory.
         self._version: MemberVersion  # set by the first `_attach`
@@ -118,6 +125,7 @@ class HostSupervisor(Supervisor):
         """
         try:
             if self._attachment is None and self._try_settle_as_guest():
+                self.version_problem = ""  # a guest's version never runs
                 self._reconnect_if_replaced()
                 return True
             self._check_member_exit()
@@ -126,11 +134,11 @@ class HostSupervisor(Supervisor):
                 if self._server is None and self._process is None:
                     self._restart_if_stopped(now)
             self._reconnect_if_replaced()
-            if now < self._no_start_before_ms:
-                return False
-            if not self._is_version_resolved:
+            is_backing_off = now < self._no_start_before_ms
+            if not is_backing_off and not self._is_version_resolved:
                 self._is_version_resolved = self._try_resolve_version()
-            return self._is_version_resolved
+            self.version_problem = self._find_version_problem()
+            return self._is_version_resolved and not is_backing_off
         except (CoordError, OSError) as error:
             if isinstance(error, OSError):
                 error = directory_error(self._directory.path, error)
@@ -385,6 +393,24 @@ class HostSupervisor(Supervisor):
             return False
         # Until our member has opened its directory, a member that answers on its port must be a different one.
         return self._settings.data_dir is None or self._directory.has_identity()
+
+    def _find_version_problem(self) -> str:
+        """Return the current value for `version_problem`."""
+        if self._attachment is None:
+            return _VERSION_PENDING
+        if self._server is not None or self._process is not None:
+            return ""
+        run = self._directory.read_run()
+        running = run.version if run.is_running else None
+        if running == self._version:
+            return ""
+        if running is not None and (running.is_pinned or running.claim > self._version.claim):
+            return ""  # our version would not run even if it worked
+        attached = self._directory.attached()
+        if any(version == self._version and version.has_failed for version in attached):
+            return _VERSION_FAILED
+        is_next = not self._is_version_resolved and choose_version(attached) == self._version
+        return _VERSION_PENDING if running is not None and is_next else ""
 
     def _warn_of_differences(self, chosen: MemberVersion) -> None:
         """Log how the member's version, `chosen`, differs from this cluster object's, and why it takes precedence."""

@@ -152,6 +152,9 @@ class Server:
             self._version = own_version  # refresh `made_ms` and `claim`, which do not count for equality
             self._last_needed_ms = now
             self._last_sighting = _Sighting(now, modified_ns)
+            if own_version.has_failed and self.driver.has_opened:  # the cause has passed
+                with contextlib.suppress(OSError):
+                    self._directory.mark_failed(own_version, has_failed=False)
         if self._has_successor(attached):
             return True
         # Without cluster objects, stop at once if the last one was closed, and after lingering if it was killed.
@@ -203,7 +206,7 @@ class Server:
         run = replace(self._directory.read_run(), is_running=False, problem=str(error or ""))
         if error is not None:
             run.is_final = _is_permanent(error, has_opened=driver.has_opened)  # if so, no application restarts it
-            if isinstance(error, StartError | ConfigError) and not driver.has_opened:
+            if isinstance(error, StartError | ConfigError):
                 # The version may be to blame, so let the applications prefer another one.
                 with contextlib.suppress(OSError):  # the version's file is gone if its cluster objects have detached
                     self._directory.mark_failed(self._version)

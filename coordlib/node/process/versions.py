@@ -47,7 +47,7 @@ class MemberVersion:
         is_pinned: True if the version belongs to `coordlib serve`, whose member is never replaced by a cluster object.
         made_ms: When the first cluster object with this version was created, on the host's monotonic clock, plus
             `RELEASE_OFFSET_MS`.
-        has_failed: True if a member failed to start with this version.
+        has_failed: True if a member failed to start with this version, and none has started with it since.
         claim: Matters only if containers with separate networks share the directory. The higher it is, the more likely
             the other members are to reach a member in this version's container. See `MemberDirectory.version_for`.
     """

@@ -9,12 +9,13 @@ import socket
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import httpx
 import pytest
 
 import coordlib
-from tests.support.clusters import ThreeMembers
+from tests.support.clusters import ThreeMembers, environment_of
 from tests.support.programs import host_of, pause, until
 
 pytestmark = pytest.mark.slow
@@ -61,3 +62,57 @@ def test_a_host_is_not_ready_while_its_member_is_frozen(members: ThreeMembers, t
         finally:
             os.kill(pid, signal.SIGCONT)
         until(lambda: has_readiness(cluster, True))
+
+
+@pytest.fixture
+def taken_endpoint() -> Iterator[str]:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        yield f"tcp://127.0.0.1:{taken.getsockname()[1]}"
+
+
+@pytest.mark.parametrize(
+    ("kind", "settings"),
+    [
+        (coordlib.Cluster, {}),
+        (coordlib.AsyncCluster, {}),
+        (coordlib.Cluster, {"COORDLIB_ISOLATION": "thread"}),
+        (coordlib.Cluster, {"COORDLIB_SHARDS": "2"}),
+    ],
+    ids=["sync", "async", "thread", "shards"],
+)
+def test_the_member_of_another_unit_does_not_make_a_bad_release_ready(
+    tmp_path: Path, taken_endpoint: str, kind: Any, settings: dict[str, str]
+) -> None:
+    good = environment_of(tmp_path / "d") | settings
+    with coordlib.Cluster.from_env(good) as worker:
+        bad = [kind.from_env(good | {"COORDLIB_BIND": taken_endpoint}) for _ in range(2)]
+        try:
+
+            def is_hidden_by_old_member() -> bool:
+                assert not any(cluster.is_ready() for cluster in bad)  # not even before the first attempt
+                return all("could not start" in asyncio.run(get_readyz(cluster)).text for cluster in bad)
+
+            until(is_hidden_by_old_member)
+            until(lambda: has_readiness(worker, True))
+            assert all(has_readiness(cluster, False) for cluster in bad)
+        finally:
+            for cluster in bad:
+                cluster._node.close(1)
+        with coordlib.Cluster.from_env(good) as rolled_back:
+            until(lambda: has_readiness(rolled_back, True))
+        with coordlib.Cluster.from_env(good | {"COORDLIB_PRIORITY": "2"}) as fixed:
+            until(lambda: has_readiness(fixed, True) and has_readiness(worker, True))
+
+
+def test_a_version_that_has_started_after_a_failure_stays_ready_when_it_is_replaced(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    environment = environment_of(tmp_path / "d")
+    port = int(environment["COORDLIB_MEMBERS"].rpartition(":")[2])
+    with closing(coordlib.Cluster.from_env(environment)) as old:
+        with socket.create_server(("127.0.0.1", port)):
+            old.start(wait=False)
+            until(lambda: "could not start" in caplog.text or "has stopped" in caplog.text)
+        until(old.is_ready)
+        with coordlib.Cluster.from_env(environment | {"COORDLIB_PRIORITY": "2"}) as new:
+            until(lambda: has_readiness(new, True) and has_readiness(old, True))
