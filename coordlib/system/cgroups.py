@@ -26,12 +26,20 @@ _V1_SYSTEMD: Final = "name=systemd"
 
 
 def memory_limit_bytes() -> int:
-    """Return the lowest memory limit of this process's group and the groups above it, or else the machine's memory."""
+    """
+    Return the lowest memory limit of this process's group and the groups above it, or else the machine's memory.
+
+    `memory.high` counts as a limit, because above it the kernel slows a process down until it is as good as dead.
+    """
     limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")] if hasattr(os, "sysconf") else [0]
-    for hierarchy, file_name in ((_V2, "memory.max"), (_V1_MEMORY, "memory.limit_in_bytes")):
+    for hierarchy, file_name in ((_V2, "memory.max"), (_V2, "memory.high"), (_V1_MEMORY, "memory.limit_in_bytes")):
         for group in _own_groups(hierarchy):
             with suppress(OSError, ValueError):  # the group has no such file, or its limit is "max"
                 limits.append(int((group / file_name).read_text()))
+    for group in _own_groups(_V1_MEMORY)[:1]:  # a container cannot see the groups above it, but v1 reports their limit
+        with suppress(OSError, ValueError, KeyError):
+            statistics = dict(map(str.split, (group / "memory.stat").read_text().splitlines()))
+            limits.append(int(statistics["hierarchical_memory_limit"]))
     return min(limits)
 
 

@@ -61,6 +61,28 @@ def test_a_container_finds_its_limit_at_the_root_of_the_mount(
     assert cgroups.memory_limit_bytes() == 128 * MIB
 
 
+@pytest.mark.parametrize(("high", "expected"), [(150 * MIB, 150 * MIB), (250 * MIB, 200 * MIB), ("max", 200 * MIB)])
+def test_the_threshold_for_throttling_counts_as_a_limit(system: FakeSystem, high: int | str, expected: int) -> None:
+    system.mount(V2, "/shop.slice/web.service")
+    system.write("cgroup/shop.slice/memory.high", f"{high}\n")
+    system.write("cgroup/shop.slice/web.service/memory.max", f"{200 * MIB}\n")
+    assert cgroups.memory_limit_bytes() == expected
+
+
+@pytest.mark.parametrize(
+    ("statistics", "expected"),
+    [(f"rss 0\nhierarchical_memory_limit {200 * MIB}\n", 200 * MIB), ("rss 0\n", 300 * MIB), ("?\n", 300 * MIB)],
+    ids=["reported", "not reported", "unreadable"],
+)
+def test_a_v1_container_finds_the_limit_of_a_group_that_it_cannot_see(
+    system: FakeSystem, statistics: str, expected: int
+) -> None:
+    system.mount(V1, "/ecs/task/container", root="/ecs/task/container", names="memory")
+    system.write("cgroup/memory.limit_in_bytes", f"{300 * MIB}\n")
+    system.write("cgroup/memory.stat", statistics)
+    assert cgroups.memory_limit_bytes() == expected
+
+
 def test_the_memory_of_the_machine_applies_without_a_lower_limit(system: FakeSystem) -> None:
     machine_bytes = cgroups.memory_limit_bytes()
     assert machine_bytes > 128 * MIB
