@@ -120,7 +120,8 @@ class Database:
     def _read(self) -> dict[bytes, bytes]:
         """Create the tables if the file is new, verify it, and return all items."""
         version = self._query_value("PRAGMA user_version")
-        is_new = not version and not self._query_value("SELECT count(*) FROM sqlite_schema")
+        # SQLite before 3.33, as on RHEL 8 and Ubuntu 20.04, does not know this table by its newer name.
+        is_new = not version and not self._query_value("SELECT count(*) FROM sqlite_master")
         if is_new:
             self._connection.executescript(f"BEGIN; {_SCHEMA} PRAGMA user_version={VERSION}; COMMIT")
         elif version != VERSION:

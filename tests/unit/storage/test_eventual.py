@@ -8,6 +8,7 @@ import shutil
 import sqlite3
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -34,6 +35,23 @@ def test_states_are_loaded_in_the_order_of_their_change_numbers(tmp_path: Path) 
     file.write([(b"m", b"a", 4, b"new")], [(b"m", b"gone"), (b"m", b"never there")], b"second")
     file.close()
     assert contents(tmp_path) == ([(b"m", b"b", 2, b"b"), (b"m", b"a", 4, b"new")], b"second")
+
+
+def test_a_new_file_is_created_without_the_table_name_that_old_versions_of_sqlite_lack(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """RHEL 8 and Ubuntu 20.04 have SQLite 3.26 and 3.31, and the name `sqlite_schema` was introduced by 3.33."""
+    statements: list[str] = []
+    connect = sqlite3.connect
+
+    def connect_with_trace(*arguments: Any, **options: Any) -> sqlite3.Connection:
+        connection: sqlite3.Connection = connect(*arguments, **options)
+        connection.set_trace_callback(statements.append)
+        return connection
+
+    monkeypatch.setattr(sqlite3, "connect", connect_with_trace)
+    assert contents(tmp_path) == ([], b"")
+    assert statements and not [sql for sql in statements if "sqlite_schema" in sql]
 
 
 def test_a_batch_is_stored_as_a_whole_or_not_at_all(tmp_path: Path) -> None:
