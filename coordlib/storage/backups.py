@@ -2,10 +2,13 @@
 Writing and reading backup files, for `coordlib backup` and `coordlib restore`.
 
 The leader serves a backup as a series of byte strings, called pieces. `node.member.backup` defines what they contain,
-and this module only frames them and adds a hash. The file format is as follows, with sizes in bytes::
+and this module frames them and adds a hash. The file format is as follows, with sizes in bytes::
 
     file  = magic "coordbak", version (4), pieces, an empty piece, SHA-256 of everything before it (32)
     piece = size (4, little-endian), bytes
+
+Invariant: a backup never replaces that of another cluster. A cluster that has lost its disks starts again with a new
+id, and the file that its first backup would replace may be all that is left of the data.
 """
 
 from __future__ import annotations
@@ -19,10 +22,11 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import IO, BinaryIO, Final
 
-from coordlib import system
-from coordlib.errors import UsageError
+from coordlib import cbor, system
+from coordlib.errors import StartError, UsageError
 from coordlib.storage.base import FORMAT_VERSION, check_format
 from coordlib.system import fork, ownership
+from coordlib.wire.messages import Piece
 
 __all__ = ["BackupStream", "BackupWriter", "read_backup"]
 
@@ -79,9 +83,24 @@ class BackupWriter(BackupStream):
         super().__init__(open(self._temporary, "xb", opener=partial(os.open, mode=0o600)))  # noqa: SIM115
 
     def finish(self) -> None:
+        """
+        Complete the file, and rename it.
+
+        Raises:
+            FileExistsError: The file at `path` had to be kept, so the backup was saved beside it.
+        """
         super().finish()
-        os.replace(self._temporary, self._path)
-        system.sync_directory(os.path.dirname(self._path))
+        cluster_id = _cluster_id_of(self._temporary)
+        reason = _reason_to_keep(self._path, cluster_id)
+        # Each run for one cluster uses the same name, so that a job that keeps failing does not fill the disk.
+        path = f"{self._path}.{cluster_id}" if reason else self._path
+        os.replace(self._temporary, path)
+        system.sync_directory(os.path.dirname(path))
+        if reason:
+            raise FileExistsError(
+                f"{self._path} was not replaced, because {reason}. The new backup was saved as {path}. If the cluster "
+                "has lost its data, restore the old file. Otherwise, move that file away"
+            )
 
     def close(self) -> None:
         """Close the file, and delete it if the backup was not finished. Never raises."""
@@ -89,6 +108,32 @@ class BackupWriter(BackupStream):
             self._file.close()
         with suppress(OSError):
             os.unlink(self._temporary)
+
+
+def _reason_to_keep(path: str, cluster_id: str) -> str:
+    """Return why a backup of the cluster `cluster_id` must not replace the file at `path`, or "" if it may."""
+    try:
+        if _cluster_id_of(path) in ("", cluster_id):
+            return ""
+    except OSError as error:
+        return f"it may be a backup of another cluster, and cannot be read ({error.strerror})"
+    except StartError:
+        return "it may be a backup of another cluster, and is in the format of a newer coordlib"
+    return "it is a backup of another cluster, or of this one before it was emptied, restored, repaired or moved"
+
+
+def _cluster_id_of(path: str) -> str:
+    """
+    Return the cluster id in the first header of a backup, as hex. Return "" if no file begins like a backup at `path`.
+
+    The first shard stands for all, because a member that has lost only some of its shards does not start.
+    """
+    with suppress(FileNotFoundError, UsageError, cbor.CBORError), open(path, "rb") as file:
+        for piece in _pieces(file, path):
+            match cbor.decode(piece):
+                case [Piece.HEADER, bytes(cluster_id), *_]:
+                    return cluster_id.hex()
+    return ""
 
 
 def read_backup(source: str | int, spool_directory: str | None = None) -> Iterator[bytes]:

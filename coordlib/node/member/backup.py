@@ -9,6 +9,9 @@ A backup starts like a linearizable read, so it contains every write that comple
 its events correspond to a single log index. Eventual maps have no such point in time, but each key is at least as
 recent as it was on this member when the backup started.
 
+The events of deleted streams are *blanked*: their data and metadata are overwritten with zeros. They cannot be left
+out, because positions are consecutive. The state still marks them as deleted, so a restore does not show them.
+
 Backup files store the pieces as they are, so their format must not change. See docs/internals/formats-disk.md.
 """
 
@@ -24,7 +27,9 @@ from coordlib.errors import ConditionFailed
 from coordlib.eventual.replica import Replica
 from coordlib.machine.commands import Reply
 from coordlib.machine.kind import EventSource, EventUnavailable
+from coordlib.machine.stream_events import StoredEvent
 from coordlib.machine.streams import Streams
+from coordlib.machine.table import TableView
 from coordlib.node.member.group import ConsensusGroup
 from coordlib.wire.messages import Piece
 
@@ -41,12 +46,28 @@ IDLE_MS_MAX: Final = 30_000  # a backup is aborted if its client asks for nothin
 EVENTS_MAX: Final = 4096  # per piece
 
 
-def event_pieces(events: EventSource, position: int, end: int, size_bytes: int) -> Iterator[bytes]:
-    """Yield the events from `position` up to, but not including, `end` in pieces of about `size_bytes`."""
+def event_pieces(
+    events: EventSource, position: int, end: int, size_bytes: int, deleted: TableView | None = None
+) -> Iterator[bytes]:
+    """
+    Yield the events from `position` up to, but not including, `end` in pieces of about `size_bytes`.
+
+    If `deleted` is given, it is a view of `Streams.deleted`, and the events that it hides are blanked.
+    """
     while position < end:
         page = events.read(position, min(end - position, EVENTS_MAX), size_bytes)
+        if deleted is not None:
+            page = [_blank_if_deleted(event, deleted) for event in page]
         yield encode((Piece.EVENTS.value, position, page))
         position += len(page)
+
+
+def _blank_if_deleted(event: bytes, deleted: TableView) -> bytes:
+    stored = StoredEvent.unpack(event)
+    if stored.version > int.from_bytes(deleted.get(stored.stream) or b""):
+        return event
+    size = len(stored.metadata) + len(stored.data)  # these two come last
+    return event[: len(event) - size] + bytes(size)
 
 
 @dataclass(slots=True)
@@ -117,12 +138,18 @@ class Backups:
         streams = group.machine.kind(Streams)
         position = streams.first
         end = streams.next
-        with closing(machine.begin_snapshot()) as state, group.keeping_events():
+        deleted_end = max(position, streams.last_hidden + 1)  # no event from here on is deleted
+        with (
+            closing(machine.begin_snapshot()) as state,
+            closing(streams.deleted.view()) as deleted,  # a stream that is deleted later is still whole in `state`
+            group.keeping_events(),
+        ):
             yield encode((Piece.HEADER.value, cluster_uuid, machine.applied_index, machine.date_ms))
             while (data := state.next(self._size_bytes)) is not None:
                 yield encode((Piece.STATE.value, data))
             state.close()  # stop keeping old values in memory while the events are sent
-            yield from event_pieces(self._events, position, end, self._size_bytes)
+            yield from event_pieces(self._events, position, deleted_end, self._size_bytes, deleted)
+            yield from event_pieces(self._events, deleted_end, end, self._size_bytes)
         since = 0  # the number of the last change to the eventual maps that has been sent
         is_complete = False
         while not is_complete:

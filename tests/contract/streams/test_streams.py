@@ -116,16 +116,17 @@ def test_a_transaction_conflicts_if_a_stream_is_deleted_between_two_reads(cluste
         versions(stream)
 
 
-def test_deleting_a_stream_erases_no_event(cluster: coordlib.Cluster, tmp_path: Path) -> None:
-    """The events of a deleted stream still appear in new backups until the retention limit drops them."""
-    user = cluster.stream("user-ada")
-    user.append(("Registered", {"mail": "ada@example.org"}))
+def test_a_backup_has_no_data_or_metadata_of_deleted_events(cluster: coordlib.Cluster, tmp_path: Path) -> None:
+    user = cluster.stream("{users}-1")
+    user.append(("Registered", {"mail": "eve@example.org"}), metadata={"by": "eve@work"}, id=UUID(int=1001))
+    cluster.stream("{users}-2").append(("Registered", {"mail": "ada@example.org"}))
+    with cluster.transaction():
+        user.append(("Moved", {"mail": "eve@example.com"}))
     user.delete()
-    cluster.admin.backup(tmp_path / "before")
-    cluster.admin.keep_events(count=1)
-    cluster.stream("user-bob").append(Paid(1))
-    cluster.admin.backup(tmp_path / "after")
-    assert [b"ada@" in (tmp_path / name).read_bytes() for name in ("before", "after")] == [True, False]
+    user.append(("Registered", {"mail": "bob@example.org"}))
+    cluster.admin.backup(tmp_path / "backup")
+    content = (tmp_path / "backup").read_bytes()
+    assert [name for name in (b"eve@", b"ada@", b"bob@") if name in content] == [b"ada@", b"bob@"]
 
 
 @pytest.mark.parametrize("expected", [ANY, 1])

@@ -104,6 +104,30 @@ def test_the_last_good_backup_survives_the_loss_of_the_volume(cron: Cron, member
     assert cron.run().returncode == 0
 
 
+@pytest.mark.parametrize("members", [1, 3], indirect=True)
+def test_a_job_with_one_file_keeps_the_backup_of_a_lost_volume(
+    members: Members, cli: CommandLine, tmp_path: Path
+) -> None:
+    file = tmp_path / "nightly"
+    members.clusters["a"].map("orders")[1] = "apples"
+    cli(f"backup {file}")
+
+    members.close()
+    shutil.rmtree(members.directory / "a")
+    members.start(["a"])
+    assert f"The new backup was saved as {file}." in cli.refusal(f"backup {file}")
+
+    members.close()
+    shutil.rmtree(members.directory / "a")
+    cli.use(members, "a")
+    cli(f"restore {file} --original-is-stopped --timeout 0.1")
+    members.start(["a"])
+    assert members.clusters["a"].map("orders").snapshot() == {1: "apples"}
+    assert "move that file away" in cli.refusal(f"backup {file}")
+    file.rename(tmp_path / "old")
+    cli(f"backup {file}")
+
+
 def test_a_run_during_an_outage_fails_and_changes_no_file(cron: Cron, members: Members, cli: CommandLine) -> None:
     cli(MARK)
     members.close()

@@ -17,7 +17,7 @@ from coordlib.errors import ConditionFailed, FatalError, StorageCorrupt, UsageEr
 from coordlib.machine.locks import Locks
 from coordlib.machine.machine import Machine
 from coordlib.machine.stream_events import StoredEvent
-from coordlib.machine.streams import Streams
+from coordlib.machine.streams import ANY, Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.node.cluster_ids import replaces, successor_of
 from coordlib.node.member.backup import IDLE_MS_MAX, OPEN_MAX
@@ -66,6 +66,37 @@ def test_a_backup_contains_the_state_and_events_from_the_moment_it_started(world
     assert load_backup(pieces, events)[0].digest() == digest
     assert [int(StoredEvent.unpack(event).data) for event in events.read(1, 999, 1 << 20)] == list(range(1, 101))
     assert world.run(2000, lambda: events_of(leader).first > 100)
+
+
+def test_a_backup_blanks_only_the_events_that_were_deleted_when_it_started(world: World) -> None:
+    leader = leader_of(world)
+
+    def command(encoded: bytes) -> None:
+        ask(leader, RequestKind.COMMAND, encoded)
+
+    for stream in (b"dropped", b"again", b"later", b"again", b"gone"):
+        command(Streams.append.encode(stream, ANY, [(bytes(16), "Noted", stream, b"by")]))
+    for stream in (b"dropped", b"again", b"gone"):
+        command(Streams.delete.encode(stream))
+    command(Streams.append.encode(b"again", ANY, [(bytes(16), "Noted", b"new", b"by")]))
+    command(Streams.retain.encode(5, 0))
+    name, header = piece(leader)
+    for stream in (b"again", b"later"):
+        command(Streams.delete.encode(stream))
+    pieces = [header]
+    while data := piece(leader, len(pieces), name)[1]:
+        pieces.append(data)
+    events = MemoryEvents()
+    load_backup(pieces, events)
+    restored = map(StoredEvent.unpack, events.read(2, 99, 1 << 20))
+    assert [(event.stream, event.version, event.metadata + event.data) for event in restored] == [
+        (b"again", 1, bytes(7)),
+        (b"later", 1, b"bylater"),
+        (b"again", 2, bytes(7)),
+        (b"gone", 1, bytes(6)),
+        (b"again", 3, b"bynew"),
+    ]
+    assert not leader.machine.kind(Streams).deleted.views
 
 
 def test_abandoned_backups_are_limited_in_number_and_time_out(world: World) -> None:
