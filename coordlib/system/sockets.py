@@ -30,6 +30,9 @@ _SOCKET_PATH_SIZE_MAX: Final = 103  # Linux allows 107 bytes, macOS 103
 # The fields tcpi_bytes_acked and tcpi_bytes_received, at offset 120 of `struct tcp_info`. They exist since Linux 4.1.
 _TCP_INFO_TRAFFIC: Final = struct.Struct("=120xQQ")
 _FIONREAD: Final = 0x541B  # Linux's ioctl for the number of bytes that have arrived but have not been read
+# The ioctl for the IPv4 address of an interface. It fills a `struct ifreq`, which starts with the interface's name.
+_SIOCGIFADDR: Final = 0x8915 if sys.platform == "linux" else 0xC0206921
+_IFREQ_SIZE: Final = 40
 _HOST_NAME_LENGTH_MAX: Final = 50
 
 
@@ -85,6 +88,19 @@ def is_own_host(host: str) -> bool:
                 probe.bind(address)
                 return True
     return False
+
+
+def interface_address(name: str) -> str | None:
+    """Return the IPv4 address of the network interface `name`, or None if there is none. This does not use netlink."""
+    if fcntl is None:
+        return None
+    try:
+        socket.if_nametoindex(name)  # the ioctl would truncate a long name
+        with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
+            answer = fcntl.ioctl(probe, _SIOCGIFADDR, os.fsencode(name).ljust(_IFREQ_SIZE, b"\0"))
+    except OSError:
+        return None
+    return socket.inet_ntoa(answer[20:24])
 
 
 def duplicate_socket(descriptor: int) -> socket.socket:

@@ -20,6 +20,7 @@ from typing import Final
 
 import zmq
 
+from coordlib import system
 from coordlib.wire.transport import HandshakeFailed, RouteEnded, TransportEvent, TransportKeys
 from coordlib_zmq import listen, monitor
 from coordlib_zmq.connection_limits import HandshakeGuard, Room
@@ -48,29 +49,28 @@ class RouterListeners:
 
     def bind(self, socket: ZmqSocket, where: Endpoint) -> Endpoint:
         """Bind the socket to a single address, and return that address with the actual port."""
-        socket.setsockopt(zmq.IPV6, int(where.is_ipv6))
         if where.scheme == "ipc":
             listen.clear_stale_path(where.path)
-        if self.has_several_keys and listen.can_share_port(where):
-            self._bind_each_key(socket, where)
-        else:
             socket.setsockopt(zmq.CURVE_SECRETKEY, self._keys[0].server_secret)
             socket.bind(str(where))
+        else:
+            self._bind_tcp(socket, where)
         bound = listen.parse_endpoint(str(socket.getsockopt_string(zmq.LAST_ENDPOINT)))
         self._endpoints.append(bound)
         return bound
 
-    def _bind_each_key(self, socket: ZmqSocket, where: Endpoint) -> None:
-        """Give the socket one listener for each server key, all on the same port. See `listen`."""
-        listeners, port = listen.share_port(where, len(self._keys))
+    def _bind_tcp(self, socket: ZmqSocket, where: Endpoint) -> None:
+        """Give the socket one listener for each server key that the system lets it have on one port. See `listen`."""
+        served_keys = self._keys if system.CAN_SHARE_PORTS else self._keys[:1]
+        listeners = listen.open_listeners(where, len(served_keys))
         try:
-            for keys in self._keys:
+            for keys in served_keys:
                 socket.setsockopt(zmq.CURVE_SECRETKEY, keys.server_secret)
                 socket.setsockopt(zmq.USE_FD, listeners[0].fileno())  # the next bind adopts this listener
-                socket.bind(str(where._replace(port=port)))
+                socket.bind(str(where))
                 listeners.pop(0).detach()  # libzmq owns it now
         finally:
-            socket.setsockopt(zmq.USE_FD, -1)  # later binds open their own listeners again
+            socket.setsockopt(zmq.USE_FD, -1)  # so that libzmq opens the listener of an `ipc` path itself
             for listener in listeners:
                 listener.close()
 

@@ -4,6 +4,9 @@ Parsing of endpoints, and the sockets that listen at them.
 `ZmqTransport` uses these functions to bind and to connect. An endpoint is either a TCP address or a Unix socket, such
 as `ipc:///run/app/node.sock`. A variable called `where` holds an endpoint in parsed form.
 
+The transport opens every TCP listener itself, and hands it to libzmq. To bind an address, libzmq would list the network
+interfaces through a netlink socket, and abort the process if a sandbox forbids that.
+
 Listening is harder while the cluster secret is being changed (`secret=[new, old]`). With CURVE, ZeroMQ's encryption, a
 listener has one server key, and a peer that expects another key cannot connect to it. But at first some peers know only
 the old key, and later some know only the new one. So each key gets its own listener *on the same port* (SO_REUSEPORT).
@@ -35,12 +38,11 @@ __all__ = [
     "KEY_ATTEMPTS",
     "Endpoint",
     "addresses_of",
-    "can_share_port",
     "clear_stale_path",
     "is_other_end",
+    "open_listeners",
     "parse_endpoint",
     "remove_path",
-    "share_port",
     "short_endpoint",
     "start_error",
 ]
@@ -156,7 +158,8 @@ def addresses_of(where: Endpoint) -> list[Endpoint]:
     """
     Return the addresses to bind for an endpoint.
 
-    A host name expands to all its addresses, and `*` covers IPv4 and IPv6.
+    A host name expands to all its addresses, and the name of a network interface to its IPv4 address. `*` covers IPv4
+    and IPv6.
 
     Raises:
         socket.gaierror: The host name has no address, or the name server does not answer.
@@ -164,49 +167,50 @@ def addresses_of(where: Endpoint) -> list[Endpoint]:
     if where.host == "*":
         any_host = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
         return [where._replace(host=any_host)]
-    # The name of a network interface, such as eth0, is not a host name. libzmq can bind it as it is.
-    if where.is_name and where.host not in dict(socket.if_nameindex()).values():
-        return [where._replace(host=address) for address in find_addresses(where.host)]
-    return [where]
+    if not where.is_name:
+        return [where]
+    if address := system.interface_address(where.host):
+        return [where._replace(host=address)]
+    return [where._replace(host=address) for address in find_addresses(where.host)]
 
 
-def can_share_port(where: Endpoint) -> bool:
-    """Return True if the kernel can distribute this endpoint's connections among several listening sockets."""
-    return system.CAN_SHARE_PORTS and where.scheme == "tcp"
-
-
-def share_port(where: Endpoint, count: int) -> tuple[list[socket.socket], int]:
+def open_listeners(where: Endpoint, count: int) -> list[socket.socket]:
     """
-    Open `count` listening sockets on the same port, and return the sockets and the port number.
+    Open `count` listening sockets on the same TCP port.
 
     Raises:
         OSError: bind(2) failed. A port that another process is using is refused, even if it could be shared.
     """
-    family = socket.AF_INET6 if where.is_ipv6 else socket.AF_INET
-    host = where.host
-    port = where.port
-    if port:
+    is_shared = count > 1
+    if is_shared and where.port:
         # SO_REUSEPORT would also share the port with another process of this user, such as a node that was started
-        # twice. Binding a probe without that option fails in this case, just as it does with a single key.
-        with socket.socket(family, socket.SOCK_STREAM) as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            probe.bind((host, port))
+        # twice. A probe without that option fails in this case, just as a single listener does.
+        _open_listener(where, is_shared=False).close()
     listeners: list[socket.socket] = []
-    try:
+    with contextlib.ExitStack() as on_error:
         for _ in range(count):
-            listener = socket.socket(family, socket.SOCK_STREAM)
-            listeners.append(listener)
-            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-            listener.bind((host, port))
-            listener.listen(BACKLOG)
+            listener = on_error.enter_context(_open_listener(where, is_shared=is_shared))
             listener.setblocking(False)
-            port = listener.getsockname()[1]  # if the system chose the port, the other listeners must use it too
-    except OSError:
-        for listener in listeners:
-            listener.close()
-        raise
-    return listeners, port
+            listeners.append(listener)
+            where = where._replace(port=listener.getsockname()[1])  # the system may have chosen the port
+        on_error.pop_all()
+    return listeners
+
+
+def _open_listener(where: Endpoint, *, is_shared: bool) -> socket.socket:
+    if not where.is_ipv6:
+        return socket.create_server((where.host, where.port), backlog=BACKLOG, reuse_port=is_shared)
+    host, _, zone = where.host.partition("%")  # a link-local address names its interface, as in fe80::1%eth0
+    scope_id = 0
+    if zone:
+        scope_id = int(zone) if zone.isdecimal() else socket.if_nametoindex(zone)
+    return socket.create_server(
+        (host, where.port, 0, scope_id),
+        family=socket.AF_INET6,
+        backlog=BACKLOG,
+        reuse_port=is_shared,
+        dualstack_ipv6=socket.has_dualstack_ipv6(),
+    )
 
 
 def clear_stale_path(path: str) -> None:
@@ -253,7 +257,7 @@ def start_error(endpoint: str, cause: OSError | zmq.ZMQError) -> StartError:
         )
     elif code == errno.EADDRINUSE:
         why = "the address is taken; stop the process that uses it, or give this node another port"
-    elif code in (errno.EADDRNOTAVAIL, errno.ENODEV):
+    elif code in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.ENODEV):
         why = "the address does not belong to this machine; use one of its own, or 0.0.0.0 for all of them"
     elif code in (errno.EACCES, errno.EPERM):
         why = "permission denied; use a port above 1023, or an ipc path in a folder that this user can write to"

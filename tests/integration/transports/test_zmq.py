@@ -28,7 +28,7 @@ from coordlib_zmq.listen import Endpoint, parse_endpoint
 from coordlib_zmq.names import Names
 from coordlib_zmq.raw import identify
 from tests.support.conformance.transport import Station, cluster_keys, pump
-from tests.support.platforms import NEEDS_BYTE_COUNTERS, NEEDS_SHARED_PORTS
+from tests.support.platforms import NEEDS_BYTE_COUNTERS, NEEDS_SHARED_PORTS, needs_linux
 from tests.support.programs import no_free_descriptors, open_descriptors
 
 
@@ -207,6 +207,40 @@ def test_a_host_that_has_moved_is_found(client: Station, names: NameServer) -> N
     names.addresses["moves.example"] = ["127.0.0.1"]
     pump(server, client, until=lambda: client.saw(ConnectionUp(connection)))
     server.transport.close()
+
+
+_WITHOUT_ADDRESS_FAMILY = """
+import ctypes, errno, platform, socket, struct, sys
+from coordlib.wire.transport import ConnectionUp, TransportSettings
+from coordlib_zmq import ZmqTransport
+from tests.support.conformance.transport import Station, cluster_keys, pump
+
+# The seccomp filter behind systemd's RestrictAddressFamilies: socket(2) fails if its first argument is this family.
+family, socket_call = getattr(socket, sys.argv[1]), {"x86_64": 41, "aarch64": 198}[platform.machine()]
+rules = [(0x20, 0, 0, 0), (0x15, 0, 3, socket_call), (0x20, 0, 0, 16), (0x15, 0, 1, family)]
+rules += [(0x06, 0, 0, 0x50000 | errno.EAFNOSUPPORT), (0x06, 0, 0, 0x7FFF0000)]
+program = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *rule) for rule in rules))
+prctl = ctypes.CDLL(None).prctl
+assert prctl(38, *map(ctypes.c_ulong, (1, 0, 0, 0))) == 0
+assert prctl(22, ctypes.c_ulong(2), struct.pack("HP", len(rules), ctypes.addressof(program))) == 0
+
+for secrets in (["shop"], ["new", "shop"]):
+    for host in sys.argv[2:]:
+        node = Station(ZmqTransport(TransportSettings(keys=[cluster_keys(secret) for secret in secrets])))
+        port = node.transport.bind(f"tcp://{host}:0").rpartition(":")[2]
+        connection = node.transport.connect(f"tcp://{'[::1]' if '::1' in host else 'localhost'}:{port}")
+        pump(node, until=lambda: node.saw(ConnectionUp(connection)))
+        node.transport.close()
+"""
+
+
+@needs_linux("seccomp")
+@pytest.mark.parametrize(
+    ("family", "ipv6_hosts"), [("AF_NETLINK", ["[::1]", "[::]", "[::1%lo]"]), ("AF_INET6", [])], ids=["netlink", "IPv6"]
+)
+def test_listening_and_connecting_work_where_an_address_family_is_forbidden(family: str, ipv6_hosts: list[str]) -> None:
+    hosts = ["127.0.0.1", "0.0.0.0", "*", "localhost", "lo", *ipv6_hosts]
+    subprocess.run([sys.executable, "-c", _WITHOUT_ADDRESS_FAMILY, family, *hosts], check=True)
 
 
 @pytest.mark.parametrize(
