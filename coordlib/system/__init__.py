@@ -52,7 +52,7 @@ from coordlib.system.sockets import (
     identify_socket,
     interface_address,
     is_own_host,
-    read_byte_count,
+    read_received_bytes,
     read_traffic,
     short_socket_path,
 )
@@ -92,7 +92,7 @@ __all__ = [
     "open_selector",
     "process_tree",
     "raise_limit",
-    "read_byte_count",
+    "read_received_bytes",
     "read_traffic",
     "seed_c_random",
     "short_socket_path",

@@ -29,7 +29,6 @@ CAN_SHARE_PORTS: Final = sys.platform == "linux"
 _SOCKET_PATH_SIZE_MAX: Final = 103  # Linux allows 107 bytes, macOS 103
 # The fields tcpi_bytes_acked and tcpi_bytes_received, at offset 120 of `struct tcp_info`. They exist since Linux 4.1.
 _TCP_INFO_TRAFFIC: Final = struct.Struct("=120xQQ")
-_FIONREAD: Final = 0x541B  # Linux's ioctl for the number of bytes that have arrived but have not been read
 # The ioctl for the IPv4 address of an interface. It fills a `struct ifreq`, which starts with the interface's name.
 _SIOCGIFADDR: Final = 0x8915 if sys.platform == "linux" else 0xC0206921
 _IFREQ_SIZE: Final = 40
@@ -145,7 +144,7 @@ def identify_socket(descriptor: int) -> int:
     return hash(tuple(addresses))
 
 
-def read_traffic(connection: socket.socket) -> tuple[int, int] | None:
+def read_traffic(connection: socket.SocketType) -> tuple[int, int] | None:
     """
     Return the number of bytes that a TCP connection's peer has acknowledged, and the number received from it.
 
@@ -162,16 +161,15 @@ def read_traffic(connection: socket.socket) -> tuple[int, int] | None:
     return None
 
 
-def read_byte_count(connection: socket.socket) -> int | None:
-    """
-    Return the total number of bytes read from a TCP connection through any descriptor, or None if it is not available.
-
-    Raises:
-        OSError: The connection is closed.
-    """
-    traffic = read_traffic(connection)
-    if traffic is None:
-        return None
-    _acknowledged, received = traffic
-    (unread,) = struct.unpack("=i", fcntl.ioctl(connection.fileno(), _FIONREAD, bytes(4)))
-    return int(received - unread)
+def read_received_bytes(descriptor: int) -> int:
+    """Return the number of bytes that a TCP connection has received, or 0 if that is unknown or it is closed."""
+    traffic = None
+    if sys.platform == "linux":
+        with suppress(OSError):
+            # With SOCK_NONBLOCK, Python leaves the descriptor's mode alone even if there is a default timeout.
+            view = socket.SocketType(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, 0, descriptor)
+            try:
+                traffic = read_traffic(view)
+            finally:
+                view.detach()  # otherwise the object would close the descriptor
+    return traffic[1] if traffic else 0

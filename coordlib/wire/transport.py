@@ -2,8 +2,8 @@
 The contract between a node and the transport that carries its frames.
 
 A transport moves frames of bytes and never decodes them. It keeps no cluster state, and starts no Python threads except
-to resolve host names. It is used by a single thread, although `wake` may be called from any thread. The frames of one
-connection arrive in order, but there is no ordering across connections.
+to resolve host names and to watch for floods. It is used by a single thread, although `wake` may be called from any
+thread. The frames of one connection arrive in order, but there is no ordering across connections.
 
 A forked child must not use its parent's transport. A transport that owns file descriptors closes them automatically in
 the child (see `coordlib.system.fork.register`), so that peers notice when the parent dies.
@@ -108,7 +108,7 @@ class HandshakeFailed(NamedTuple):
     * "refused-key": The listener does not accept the client key of the connecting side.
     * "no-handshake": The peer did not complete the handshake in time.
     * "protocol": The peer speaks another protocol.
-    * "oversize", "flood": The peer sent more data than a handshake or a frame may hold.
+    * "oversize", "flood": The peer sent more data than a handshake, a frame or the receive queue may hold.
     * "no-address": The host name could not be resolved.
     """
 

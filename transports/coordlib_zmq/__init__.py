@@ -7,9 +7,9 @@ Start reading at `transport.py`, which contains the event loop. `sources.py` hol
 `incoming.py` tracks the listeners and the connections that they accept.
 
 `listen.py` binds addresses, `zap.py` admits client keys, `monitor.py` reads libzmq's connection events, and `raw.py`
-operates directly on the TCP connections where libzmq has no suitable option. `connection_limits.py` chooses the
-connections to close, `names.py` resolves host names, `options.py` configures the sockets, and `counters.py` lists what
-is counted. None of these modules decodes frames.
+operates directly on the TCP connections where libzmq has no suitable option. `connection_limits.py` and `backlog.py`
+choose the connections to close, `names.py` resolves host names, `options.py` configures the sockets, and `counters.py`
+lists what is counted. None of these modules decodes frames.
 """
 
 from coordlib_zmq.transport import ZmqTransport

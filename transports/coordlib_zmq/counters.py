@@ -16,7 +16,7 @@ COUNTERS: Final = (
     "dial_failed",  # attempts to connect for which no socket could be opened; they are retried
     "disconnected",  # incoming connections that have ended
     "dropped_full",  # frames that `send` dropped because the peer is slow and its queue is full
-    "flood_cut",  # connections closed because of an endless message, or an oversized handshake
+    "flood_cut",  # connections closed because of too much unread input, or an oversized handshake
     "handshake_failed",  # the sum of no_handshake, protocol, refused_key and wrong_key, for both kinds of connection
     "hung_up",  # incoming connections that the peer closed before the end of the handshake
     "malformed_empty",  # empty frames
@@ -30,7 +30,7 @@ COUNTERS: Final = (
     "reply_dropped_full",  # frames that `reply` dropped because the peer is slow and its queue is full
     "reply_dropped_gone",  # frames that `reply` dropped because the incoming connection had ended
     "route_dropped",  # incoming connections that the node closed with `drop_route`
-    "stale_frame",  # frames that were read after their connection had ended
+    "stale_frame",  # frames that were read after their connection had ended, or had been closed as a flood
     "wrong_key",  # handshakes that failed because the listener does not have the expected server key
 )
 

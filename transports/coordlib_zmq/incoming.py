@@ -34,6 +34,10 @@ __all__ = ["INCOMING_ID", "IncomingConnections", "RouterListeners"]
 INCOMING_ID: Final = 0
 """The connection id in all events of incoming connections, which are told apart by their routes."""
 
+# New peers wait while a closed connection is draining. After this many polls, the rest of its frames are therefore
+# discarded, which is much faster than handling them.
+_DRAINING_POLLS_MAX: Final = 10
+
 
 class RouterListeners:
     """The addresses at which the router listens."""
@@ -127,6 +131,8 @@ class IncomingConnections:
         self._counters = counters
         self._by_descriptor: dict[int, RawConnection] = {}
         self.by_route: dict[bytes, RawConnection] = {}  # only those that have sent a frame
+        # The closed connections whose frames libzmq may still hold, with their `delivered_bytes` at the latest polls.
+        self.draining: dict[RawConnection, list[int]] = {}
         # This tracks the strangers, and chooses which to close. `set_descriptor_limit` replaces it with a usable one.
         self._room = Room(descriptors=0)
         self._handshake_count = 0  # the number of handshakes that the router has completed
@@ -142,21 +148,41 @@ class IncomingConnections:
         """Return True if a new client may stay connected. Some descriptors are kept for members."""
         return self._room.has_room(len(self._by_descriptor))
 
-    def attach_route(self, route: bytes, fd: int) -> RawConnection | None:
-        """Record that the connection with descriptor `fd` has `route`. Return it, or None if it has closed."""
+    def attach_route(self, route: bytes, fd: int) -> RawConnection:
+        """Record that the connection with descriptor `fd` has `route`, and return it. It may have closed already."""
         raw = self._by_descriptor.get(fd)
-        if raw is not None:
+        if raw is None:
+            raw = RawConnection(fd, inode=0, address="", is_tcp=False, now=monotonic())
+            self.draining[raw] = []
+        else:
             self._room.leave(fd)  # it is no longer a stranger
             # The last frames of a closed connection may be read after its descriptor has been reused. This
             # connection was then wrongly given the closed connection's route, so remove any route that it has.
             self.by_route.pop(raw.route, None)
-            raw.route = route
-            self.by_route[route] = raw
+        raw.route = route
+        self.by_route[route] = raw
         return raw
+
+    def list_all(self) -> list[RawConnection]:
+        """Return the open and the draining connections. Any thread may call this."""
+        return list({*self._by_descriptor.copy().values(), *self.draining.copy()})
+
+    def forget_drained(self) -> None:
+        """Forget the closed connections that have delivered no frame in a whole poll. Call this before each poll."""
+        for raw, history in list(self.draining.items()):
+            if raw.delivered_bytes in history:
+                del self.draining[raw]
+                self.by_route.pop(raw.route, None)
+                continue
+            history.append(raw.delivered_bytes)
+            if len(history) > _DRAINING_POLLS_MAX:
+                del history[0]
+                raw.has_flooded = True
 
     def clear(self) -> None:
         self._by_descriptor.clear()
         self.by_route.clear()
+        self.draining.clear()
 
     def read_reports(self, router: FrameSource, events: list[TransportEvent], count_max: int) -> bool:
         """
@@ -210,8 +236,13 @@ class IncomingConnections:
         if raw is not None:
             address = raw.address
             self._raw_connections.pop(raw.inode, None)
-            if self.by_route.pop(raw.route, None) is not None:
+            raw.note_closed()
+            if raw.route:
+                self.draining[raw] = []
                 events.append(RouteEnded(INCOMING_ID, raw.route))
+            if raw.has_flooded:
+                self._counters["flood_cut"] += 1
+                events.append(HandshakeFailed(INCOMING_ID, address, "flood"))
             if reason is None and raw.handshakes_before == self._handshake_count:
                 # No handshake succeeded during its lifetime, so its own failed. libzmq reports no failure if
                 # the peer's first bytes were not ZeroMQ's protocol at all.

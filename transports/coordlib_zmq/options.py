@@ -15,21 +15,27 @@ from coordlib.errors import ConfigError
 from coordlib.wire.transport import TransportKeys, TransportSettings
 from coordlib_zmq.zap import DOMAIN
 
-__all__ = ["BACKLOG", "FRAME_OVERHEAD", "check", "set_dealer_options", "set_router_options"]
+__all__ = ["BACKLOG", "check", "set_context_options", "set_dealer_options", "set_router_options"]
 
 BACKLOG: Final = 512  # the most connections that the system queues for a listener until they are accepted
-
-# The bytes that ZeroMQ adds to a frame on the wire: at most 9 for its header, and 33 for CURVE's MESSAGE command.
-FRAME_OVERHEAD: Final = 42
 
 # If a frame and its overhead exceed MAXMSGSIZE, libzmq closes the connection without giving a reason. MAXMSGSIZE is
 # therefore set this far above our own limit, so that slightly oversized frames are delivered and we can count them.
 _OVERSIZE_SLACK: Final = 64 * 1024
 
 _KEY_SIZE: Final = 32
+_SOCKETS_MAX: Final = 4096  # an outgoing connection takes one, and its monitor two; libzmq's default is 1023
+_ZERO_COPY_RECV: Final = 10  # an option of the context for which pyzmq has no name
 
 # A router may have thousands of connections, so its interval between pings is longer than a dealer's by this factor.
 _ROUTER_HEARTBEAT_FACTOR: Final = 5
+
+
+def set_context_options(context: zmq.Context[zmq.Socket[bytes]]) -> None:
+    """Set the options of a context. Call this before creating a socket."""
+    context.set(zmq.MAX_SOCKETS, _SOCKETS_MAX)
+    # Otherwise each small frame that arrives on its own would occupy a buffer of 8 KiB until it is read.
+    context.set(_ZERO_COPY_RECV, 0)
 
 
 def set_router_options(socket: zmq.Socket[bytes], settings: TransportSettings) -> None:
@@ -77,7 +83,7 @@ def _set_options(
     for option, value in (
         (zmq.LINGER, 0),
         (zmq.SNDHWM, queue_frames_max),
-        (zmq.RCVHWM, settings.control_queue_frames_max),
+        (zmq.RCVHWM, 0),  # a full receive queue can make libzmq abort the process; see `backlog`
         (zmq.MAXMSGSIZE, settings.frame_size_bytes_max + _OVERSIZE_SLACK),
         (zmq.HANDSHAKE_IVL, settings.handshake_timeout_ms),
         # HEARTBEAT_TTL is deliberately not set. The receiver would start and cancel a timer for each ping, and libzmq

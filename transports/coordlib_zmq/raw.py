@@ -1,18 +1,13 @@
 """
 Direct access to the operating system's sockets, for the things that libzmq has no option for.
 
-libzmq limits neither the number of frames in a message nor the memory that they occupy before the last frame arrives.
-It cannot disconnect a single peer of a ROUTER, and it leaves its descriptors open in a forked child. This module fills
-those gaps by working on each connection's own descriptor, whose number libzmq reports. `ZmqTransport` keeps a
-`RawConnection` for each one.
-
-To detect an endless message, the transport compares two counts: the bytes that libzmq has read from the socket, which
-the system reports, and the bytes that libzmq has *delivered* as complete frames. The difference is *undelivered*, and
-is memory that libzmq holds for an unfinished message.
+libzmq does not reveal how much input it holds, cannot disconnect a single peer of a ROUTER, and leaves its descriptors
+open in a forked child. This module fills those gaps by working on each connection's own descriptor, whose number libzmq
+reports. `ZmqTransport` keeps a `RawConnection` for each one.
 
 A descriptor number alone does not identify a connection, because libzmq may have closed the descriptor and the system
-may have reused the number. Every function therefore works on a duplicate (a *twin*), and checks its inode first. On
-systems where sockets have no inode, `system.identify_socket` provides a substitute.
+may have reused the number. Whatever changes a socket therefore works on a duplicate (a *twin*), and checks its inode
+first. On systems where sockets have no inode, `system.identify_socket` provides a substitute.
 """
 
 from __future__ import annotations
@@ -29,7 +24,7 @@ from coordlib import system
 __all__ = ["RawConnection", "close_inherited", "identify"]
 
 # Even an idle connection receives heartbeats, which are never delivered as frames. This allowance is subtracted so that
-# they do not add up to a false alarm. An unfinished message that grows more slowly than this is harmless.
+# they do not add up to a false alarm.
 _IDLE_BYTES_PER_SECOND: Final = 256
 
 _NO_LINGER: Final = struct.pack("ii", 1, 0)  # SO_LINGER on, with a timeout of 0: closing resets the connection
@@ -39,77 +34,69 @@ class RawConnection:
     """
     A TCP or Unix connection underneath libzmq, with a count of the bytes received but not yet delivered as frames.
 
-    The owner must add the size of every frame it receives, plus `options.FRAME_OVERHEAD`, to `delivered`.
+    Only the polling thread calls `count_delivered`, and only the `BacklogGuard` calls `measure_backlog`.
 
     Attributes:
         address: The peer's address, for error reports.
-        connection: The id of the outgoing connection, or 0 if the peer opened this one.
         route: The ROUTER's id for an accepted connection, or b"" until its first frame has arrived.
         handshakes_before: The number of handshakes that the router had completed when it accepted this connection.
             If the number is unchanged when the connection ends, this connection's handshake must have failed.
-        sampled_at: The time of the last call of `sample`, or of this object's creation.
-        delivered: The bytes that have arrived as frames since `take_delivered` was last called.
-        undelivered: An estimate of the bytes that libzmq has read and is still holding.
+        delivered_bytes: The total size on the wire of the frames that the transport has read.
+        backlog_bytes: The last result of `measure_backlog`.
+        has_flooded: True once the backlog has been found too large. All further frames are then discarded.
     """
 
     __slots__ = (
-        "_consumed",
         "_is_tcp",
+        "_measured_at",
+        "_received_bytes",
+        "_written_off_bytes",
         "address",
-        "connection",
-        "delivered",
+        "backlog_bytes",
+        "delivered_bytes",
         "fd",
         "handshakes_before",
+        "has_flooded",
         "inode",
         "route",
-        "sampled_at",
-        "undelivered",
     )
 
     def __init__(self, fd: int, inode: int, address: str, is_tcp: bool, now: float) -> None:
         self.fd = fd
         self.inode = inode
         self.address = address
-        self.connection = 0
         self.route = b""
         self.handshakes_before = 0
-        self.delivered = 0
-        self.undelivered = 0
-        self.sampled_at = now
-        self._consumed = 0  # the bytes that libzmq had read at the last sample
+        self.delivered_bytes = 0
+        self.backlog_bytes = 0
+        self.has_flooded = False
         self._is_tcp = is_tcp
+        self._measured_at = now
+        self._received_bytes = 0
+        self._written_off_bytes = 0  # the received bytes that are assumed to have been heartbeats
 
-    def take_delivered(self) -> int:
-        """Subtract the bytes delivered since the last call from `undelivered`, and return the new value."""
-        # The result can be negative if some of these bytes arrived after the last sample. The next one corrects that.
-        self.undelivered -= self.delivered
-        self.delivered = 0
-        return self.undelivered
+    def count_delivered(self, size_bytes: int) -> None:
+        """Record that the transport has read a frame of this size."""
+        encrypted_bytes = size_bytes + 33  # CURVE's MESSAGE command (ZeroMQ RFC 26)
+        self.delivered_bytes += encrypted_bytes + (2 if encrypted_bytes < 256 else 9)  # the header (RFC 23)
 
-    def sample(self, now: float) -> None:
-        """
-        Add the bytes that libzmq has read from the socket since the last call to the `undelivered` count.
+    def note_closed(self) -> None:
+        """Stop reading the system's counters, because the descriptor may now belong to another connection."""
+        self._is_tcp = False
 
-        This only works for TCP on Linux, and does nothing otherwise.
-        """
-        elapsed = now - self.sampled_at
-        self.sampled_at = now
-        if not self._is_tcp:
-            return
-        twin = self._twin()
-        if twin is None:
-            return
-        try:
-            consumed = system.read_byte_count(twin)
-        except OSError:
-            return  # the connection has ended; libzmq will report it
-        finally:
-            twin.close()
-        if consumed is None:
-            return
-        grown = consumed - self._consumed - int(elapsed * _IDLE_BYTES_PER_SECOND)
-        self._consumed = consumed
-        self.undelivered = max(0, self.undelivered + grown)
+    def measure_backlog(self, now: float) -> int:
+        """Return the bytes that the system has received and the transport has not read, or 0 if that is unknown."""
+        delivered_bytes = self.delivered_bytes  # first, so that it includes nothing that the system's count lacks
+        if self._is_tcp:
+            # This does without a twin, which would make the check several times as slow. If the descriptor has just
+            # been reused, the new connection has received next to nothing.
+            self._received_bytes = max(self._received_bytes, system.read_received_bytes(self.fd))
+        unread_bytes = max(0, self._received_bytes - delivered_bytes)
+        heartbeat_bytes = int((now - self._measured_at) * _IDLE_BYTES_PER_SECOND)
+        self._measured_at = now
+        self._written_off_bytes = min(self._written_off_bytes + heartbeat_bytes, unread_bytes)
+        self.backlog_bytes = unread_bytes - self._written_off_bytes
+        return self.backlog_bytes
 
     def traffic(self) -> tuple[int, int] | None:
         """Return (bytes acknowledged by the peer, bytes received from the peer), or None if they are unavailable."""

@@ -30,6 +30,8 @@ def explain_incoming_failure(event: HandshakeFailed) -> str:
     """Return why this member's transport refused a connection."""
     if event.reason in ("wrong-key", "refused-key"):
         why = "a wrong secret, or another cluster"
+    elif event.reason == "flood":
+        why = "it sent more than a handshake needs, or too much that this member had not read yet"
     else:
         why = "not a member or client, perhaps a port probe"
     return f"refused a connection from {event.address or 'an unknown address'} ({event.reason}): {why}"

@@ -494,8 +494,6 @@ def test_a_reused_descriptor_is_left_alone() -> None:
         with near, socket.create_connection(listener.getsockname()) as other:
             os.dup2(other.fileno(), near.fileno())  # closes the first connection, and reuses its number
             assert not raw.cut()
-            raw.sample(1.0)
-            assert raw.undelivered == 0
             other.sendall(b"still open")
 
 
@@ -509,13 +507,7 @@ def test_files_closed_descriptors_and_foreign_sockets_are_not_identified_as_conn
 
 
 @NEEDS_BYTE_COUNTERS
-def test_undelivered_bytes_are_counted() -> None:
-    """
-    The transport must detect a peer that fills libzmq's memory with incomplete messages.
-
-    It does so by counting the bytes that libzmq has read but not yet delivered. A slow trickle of bytes is ignored,
-    because even an idle connection receives heartbeats.
-    """
+def test_the_backlog_is_what_has_arrived_but_was_neither_delivered_nor_a_heartbeat() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as sender:
         receiver, _ = listener.accept()
         with receiver:
@@ -527,23 +519,13 @@ def test_undelivered_bytes_are_counted() -> None:
                 receiver.recv(size, socket.MSG_WAITALL)
 
             receive(100)
-            raw.sample(1.0)
-            assert raw.undelivered == 0
-            receive(50_000)
-            raw.sample(1.0)
-            assert raw.undelivered == 50_000
-            raw.delivered += 50_000
-            assert raw.take_delivered() == 0
-            # Bytes that were delivered before the sample still count as delivered.
-            receive(50_000)
-            raw.delivered += 50_000
-            raw.take_delivered()
-            raw.sample(1.0)
-            assert raw.undelivered == 0
-            # These bytes have not been read from the socket, so they use none of libzmq's memory.
-            sender.sendall(b"x" * 50_000)
-            raw.sample(1.0)
-            assert raw.undelivered == 0
+            assert raw.measure_backlog(1e6) == 0  # and a long idle time does not excuse later bytes
+            receive(50_042 + 36)
+            assert raw.measure_backlog(1e6) == 50_042 + 36
+            raw.count_delivered(1)
+        assert raw.measure_backlog(1e6) == 50_042  # libzmq keeps the frames of a closed connection
+        raw.count_delivered(50_000)
+        assert raw.measure_backlog(1e6) == 0
 
 
 @pytest.mark.slow

@@ -7,7 +7,9 @@ Each input is dropped and counted, and a good peer is still served afterwards.
 from __future__ import annotations
 
 import contextlib
+import os
 import socket
+import struct
 import subprocess
 import sys
 import threading
@@ -24,8 +26,16 @@ from hypothesis import strategies as st
 
 from coordlib.system import raise_limit
 from coordlib.testing.ports import free_port
-from coordlib.wire.transport import ConnectionDown, ConnectionUp, HandshakeFailed, TransportKeys, TransportSettings
+from coordlib.wire.transport import (
+    ConnectionDown,
+    ConnectionUp,
+    HandshakeFailed,
+    RouteEnded,
+    TransportKeys,
+    TransportSettings,
+)
 from coordlib_zmq import ZmqTransport
+from coordlib_zmq.backlog import BACKLOG_BYTES_MAX
 from coordlib_zmq.monitor import REPORTS_MAX
 from tests.support.conformance.transport import Station, cluster_keys, pump
 from tests.support.platforms import NEEDS_BYTE_COUNTERS
@@ -445,8 +455,9 @@ def _stalling_relay(endpoint: str, connect: Callable[[str], object]) -> Iterator
 
 
 @NEEDS_BYTE_COUNTERS
-def test_an_endless_message_ends_the_connection(service: Service) -> None:
+def test_an_endless_message_ends_the_connection(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
     """libzmq does not limit the number of frames in a message, so the transport itself must disconnect the sender."""
+    monkeypatch.setattr("coordlib_zmq.backlog.BACKLOG_BYTES_MAX", 4_000_000)
     with _libzmq(zmq.DEALER) as raw, _stalling_relay(service.bound, raw.connect):
         raw.send_multipart([b"x" * 60_000] * 100)
         service.expect_failure("flood")
@@ -468,41 +479,87 @@ def test_a_stranger_that_sends_more_than_a_handshake_is_disconnected(service: Se
     with socket.create_connection(("127.0.0.1", int(service.bound.rpartition(":")[2]))) as stranger:
         stranger.sendall(_greeting(b"CURVE") + b"\x06" + (60_000).to_bytes(8))
         if has_waited:
-            _pump_past_two_checks(service.server, lambda: True)
+            service.server.events += service.server.transport.poll(0.3)
         stranger.sendall(bytes(5000))
         service.expect_failure("flood")
         service.check_the_good_peer()
 
 
-@NEEDS_BYTE_COUNTERS
-def test_an_endless_reply_ends_the_connection() -> None:
-    client = _open()
-    with _libzmq(zmq.ROUTER) as raw, contextlib.closing(client.transport):
-        raw.bind("tcp://127.0.0.1:0")
-        with _stalling_relay(str(raw.getsockopt_string(zmq.LAST_ENDPOINT)), client.transport.connect):
-            pump(client, until=lambda: client.events)
-            connection = client.events[0].connection
-            assert client.transport.send(connection, b"hello")
-            route, _ = raw.recv_multipart()
-            raw.send_multipart([route, *[b"x" * 60_000] * 100])
-            pump(client, until=lambda: client.saw(ConnectionDown(connection)))
-            assert [(each.connection, each.reason) for each in client.failures()] == [(connection, "flood")]
-
-
 def test_a_backlog_of_valid_frames_is_not_a_flood(service: Service) -> None:
     """Valid frames pile up while the receiver is busy. The transport must deliver them all and stay connected."""
-    frame = b"x" * 60_000
-    taken = 0
-    while service.good.transport.send(service.connection, frame):
-        taken += 1
-    assert taken * len(frame) > 8 * 1024 * 1024
-    _pump_past_two_checks(service.server, lambda: len(service.server.frames) == taken)
+    frames = [b"x" * 60_000] * 400
+    for _ in range(4):  # together, the rounds exceed the limit
+        service.server.events.clear()
+        assert all(service.good.transport.send(service.connection, frame) for frame in frames)
+        service.good.events += service.good.transport.poll(0.3)
+        pump(service.server, until=lambda: len(service.server.frames) == len(frames))
     assert service.server.transport.counters()["flood_cut"] == 0
     service.check_the_good_peer()
 
 
-def _pump_past_two_checks(endpoint: Station, until: Callable[[], bool]) -> None:
-    pump(endpoint, until=until)
-    # Each flood check looks at the bytes that had arrived by the previous check, so wait for two more.
-    for _ in range(2):
-        endpoint.events += endpoint.transport.poll(0.3)
+@NEEDS_BYTE_COUNTERS
+@pytest.mark.parametrize("count", [1, 8])
+def test_peers_that_flood_a_stalled_transport_are_disconnected(service: Service, count: int) -> None:
+    with contextlib.closing(_open(control_queue_frames_max=4).transport) as transport:
+        peer = Station(transport)
+        connections = [transport.connect(service.bound) for _ in range(count)]
+        pump(service.server, peer, until=lambda: all(peer.saw(ConnectionUp(each)) for each in connections))
+        for connection in connections:
+            assert transport.send(connection, b"hello")
+        pump(service.server, until=lambda: len(service.server.frames) == count)
+        sent_bytes = 0
+        while not all(peer.saw(ConnectionDown(each)) for each in connections):  # the server does not poll
+            sent_bytes += sum(60_000 * transport.send(each, bytes(60_000)) for each in connections)
+            assert sent_bytes < 8 * BACKLOG_BYTES_MAX
+            peer.events += transport.poll(0)
+    service.expect("flood_cut", count)
+    service.check_the_good_peer()
+
+
+def test_a_new_peer_is_admitted_only_after_the_backlog_of_a_closed_connection_is_gone(service: Service) -> None:
+    """Otherwise a peer could fill the memory by sending a little on each of many connections."""
+    server = service.server
+    count = 100_000
+    with _libzmq(zmq.DEALER) as raw:
+        raw.setsockopt(zmq.SNDHWM, 0)
+        raw.connect(service.bound)
+        raw.send(b"x")
+        pump(server, until=lambda: server.frames)
+        for _ in range(count - 1):
+            raw.send(b"x")
+        raw.close(linger=-1)
+    pump(server, until=lambda: server.saw(RouteEnded(0, server.routes[0])))
+    connection = service.good.transport.connect(service.bound)
+    pump(server, service.good, until=lambda: service.good.saw(ConnectionUp(connection)))
+    assert len(server.frames) + server.transport.counters()["stale_frame"] == count
+
+
+def _reset_with_a_long_queue(is_listening: bool) -> None:
+    """Reset a connection on which thousands of frames are unread, and wait while the transport pings."""
+    node = _open(heartbeat_interval_ms=20, heartbeat_timeout_ms=60_000)
+    with _libzmq(zmq.DEALER if is_listening else zmq.ROUTER) as peer, contextlib.closing(node.transport):
+        peer.setsockopt(zmq.SNDHWM, 0)
+        if is_listening:
+            peer.connect(node.transport.bind("tcp://127.0.0.1:0"))
+            peer.send(b"hello")
+            pump(node, until=lambda: node.frames)
+            node.transport.reply(node.routes[0], b"hello")
+        else:
+            peer.bind("tcp://127.0.0.1:0")
+            connection = node.transport.connect(str(peer.getsockopt_string(zmq.LAST_ENDPOINT)))
+            pump(node, until=lambda: node.transport.send(connection, b"hello"))
+        *route, hello = peer.recv_multipart(copy=False)
+        with socket.socket(fileno=os.dup(int(hello.get(zmq.SRCFD)))) as twin:
+            twin.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        for _ in range(3000):
+            peer.send_multipart([*route, b"unread"])
+        time.sleep(0.5)
+        peer.close()
+        time.sleep(0.5)
+        pump(node, until=lambda: any(type(event) in (ConnectionDown, RouteEnded) for event in node.events))
+
+
+@pytest.mark.parametrize("is_listening", [True, False], ids=["a member", "a client"])
+def test_a_reset_does_not_abort_a_process_that_has_many_unread_frames(is_listening: bool) -> None:
+    code = f"from {__name__} import _reset_with_a_long_queue as run; run({is_listening})"
+    subprocess.run([sys.executable, "-c", code], check=True)
