@@ -243,7 +243,11 @@ class Tuning:
     unconfirmed_size_bytes_max: int = 64 << 20
     """The maximum total size of a member's replies whose receipt is not confirmed yet. Further queries wait."""
     unapplied_size_bytes_max: int = 2 << 20
-    """Once the leader's unapplied commands reach this total size, all but the smallest commands have to wait."""
+    """
+    Once the leader's unapplied commands reach this total size, all but the smallest commands have to wait.
+
+    It also limits the committed entries that a member holds in memory until it applies them.
+    """
     calls_pending_max: int = 8192
     """
     The maximum number of unanswered service calls.
@@ -320,6 +324,8 @@ class Tuning:
 
     # -- replication of the log
 
+    tail_size_bytes: int = 2 << 20
+    """The memory for the newest entries, which may take up to twice as much. Older ones are read from the disk."""
     append_entries_max: int = 1024
     """The maximum number of entries in one AppendEntries message. The rest go into the next message."""
     spare_batch_ms: int = 50

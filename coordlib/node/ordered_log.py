@@ -59,6 +59,7 @@ class OrderedLog(Protocol):
         wants_commits: Set by the group when its member needs committed entries immediately, because callers are waiting
             for changes.
         committed: The entries to apply, in order.
+        is_backlog_full: True if no more entries are added to `committed` until it has been emptied.
         has_news: Set when `leader`, `confirmed`, `failed` or `restored` has changed. The group clears it.
         confirmed: Confirmed reads, each with the index that must be applied before it is answered.
         failed: Reads that can no longer be confirmed, because this member has lost the leadership.
@@ -78,6 +79,8 @@ class OrderedLog(Protocol):
     def last_index(self) -> int: ...
     @property
     def is_saving_snapshot(self) -> bool: ...
+    @property
+    def is_backlog_full(self) -> bool: ...
 
     received_ms: int
     snapshot_index: int

@@ -15,7 +15,7 @@ module        does                                                              
 `rawnode`     votes, campaigns and changes roles; orders writes and messages                `_answer_vote`
 `leader`      sends entries, counts acknowledgements, commits; exists while a node leads    `advance_commit`
 `follower`    accepts entries and snapshots from a leader, and acknowledges them            `handle_append`
-`log`         holds the entries and tracks their progress; truncates conflicts              `RaftLog.merge`
+`log`         holds the newest entries, tracks all of them, truncates conflicts             `RaftLog.merge`
 `election`    tracks timers, received votes and the promise not to vote for others          `ElectionState`
 `patience`    lengthens the timeouts while disks are slow                                   `Patience`
 `progress`    tracks how much of the log each member, and a quorum, has stored              `ProgressTracker`
@@ -25,7 +25,7 @@ module        does                                                              
 The caller owns the clock, the randomness, the disk, the network and the replicated state machine. It passes
 input to the node, and collects the resulting work in batches, each of which is called a *Ready*. It runs this loop::
 
-    node = RawNode(config, hard_state=..., snapshot=..., entries=..., random_ticks=..., now=clock())
+    node = RawNode(config, hard_state=..., snapshot=..., entries=..., read_entries=..., now=clock(), ...)
     while True:
         wait(until=node.deadline)
         for sender, message in waiting_messages():

@@ -46,6 +46,8 @@ class RaftConfig:
     # Limits on pending work.
     uncommitted_size_bytes_max: int = 32 << 20  # proposals beyond this raise Overloaded
     committed_entries_max: int = 4096  # per call of `RawNode.ready`, so that applying them does not block the caller
+    committed_size_bytes_max: int = 2 << 20  # likewise; a larger entry is returned on its own
+    tail_size_bytes: int = 2 << 20  # of the durable entries that stay in memory (see `log`)
     reads_pending_max: int = 100_000  # reads beyond this raise Overloaded
 
     # Batching. A follower is spare while the other members form a quorum without it. The leader saves messages by
@@ -71,6 +73,8 @@ class RaftConfig:
             "inflight_size_bytes_max",
             "uncommitted_size_bytes_max",
             "committed_entries_max",
+            "committed_size_bytes_max",
+            "tail_size_bytes",
             "reads_pending_max",
             "spare_batch_entries",
             "hedge_ticks",

@@ -120,7 +120,9 @@ class RecoveredGroup(NamedTuple):
 
     hard_state: HardState  # HardState(0, "") if none was written
     snapshot: SnapshotMeta | None  # the newest durable snapshot
-    entries: list[Entry]  # consecutive, starting at snapshot.index + 1 (or 1)
+    # These are consecutive, and start at snapshot.index + 1 (or 1). They may be read from the disk on demand, so use
+    # them before the next write.
+    entries: Sequence[Entry]
     # The (term, index) of the last entry of a log that was discarded for a conflicting snapshot with a lower one, and
     # otherwise (0, 0). As with a `LogCut`, this keeps the shorter log from being mistaken for data loss.
     cut_from: tuple[int, int] = (0, 0)
@@ -303,6 +305,15 @@ class LogStorage(Protocol):
             StorageFull: The disk is full. This is permanent, like StorageFailed.
             StorageFailed: The write or the fsync failed. The node must not acknowledge any part of this batch, and
                 every later call raises the same error.
+        """
+
+    def read_entries(self, group: int, after: int) -> list[Entry]:
+        """
+        Return the stored entry that follows the index `after`, and as many later ones as are cheap to read with it.
+
+        Raises:
+            StorageCorrupt: The entries are damaged.
+            StorageFailed: The disk could not be read.
         """
 
     def create_snapshot(self, group: int, meta: SnapshotMeta) -> SnapshotWriter:

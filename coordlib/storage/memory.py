@@ -13,6 +13,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_right
 from collections.abc import Sequence
+from typing import Final
 
 from coordlib.errors import CoordError, NotStarted, StartError, StorageCorrupt, invariant
 from coordlib.raft.messages import Entry, HardState, SnapshotMeta
@@ -28,6 +29,8 @@ from coordlib.storage.base import (
 from coordlib.storage.files import UNLIMITED_BYTES
 
 __all__ = ["MemoryEvents", "MemoryStorage"]
+
+READ_ENTRIES_MAX: Final = 1024
 
 
 class _StoredGroup:
@@ -260,6 +263,13 @@ class MemoryStorage:
                 elif offset < len(stored):
                     del stored[offset:]
                 stored.extend(entries)
+
+    def read_entries(self, group: int, after: int) -> list[Entry]:
+        self._check()
+        state = self._groups[group]
+        offset = after - state.base_index
+        invariant(0 <= offset < len(state.entries), "group %d: entry %d is not stored", group, after + 1)
+        return state.entries[offset : offset + READ_ENTRIES_MAX]
 
     def create_snapshot(self, group: int, meta: SnapshotMeta) -> SnapshotWriter:
         self._check()

@@ -1,7 +1,7 @@
 """
 Byte layout of the log: segments, batches and records. Pure functions over bytes, without file access.
 
-segments.py writes the log with these functions, and recovery.py reads it after a restart.
+segments.py writes the log with these functions, recovery.py checks it after a restart, and pages.py reads its entries.
 
 This is version 1 of the disk format. All integers are little-endian. docs/internals/formats-disk.md gives the reasons.
 The columns below are the offset, the field and its size in bytes. A crc32 that is "started with" a value uses that as
@@ -67,10 +67,13 @@ __all__ = [
     "SEGMENT_HEADER_SIZE",
     "RecordBatch",
     "SegmentScan",
+    "iterate_batches",
     "iterate_records",
+    "parse_segment_name",
     "scan_segment",
     "seal_batch",
     "segment_header",
+    "segment_name",
 ]
 
 SEGMENT_HEADER_SIZE = 4096
@@ -98,6 +101,20 @@ LINK = 4
 # is that of the last entry, and the payload is the term of that entry (8 bytes), followed by the vote.
 CHECKPOINT = 5
 CLOSED = 6  # written at an orderly shutdown; proves that the previous batch was durable
+
+
+def segment_name(number: int) -> str:
+    return f"{number:016x}.log"
+
+
+def parse_segment_name(name: str) -> int | None:
+    """Return the number in a name such as "000000000000002a.log", or None if `name` is not that of a segment."""
+    if len(name) != 20 or not name.endswith(".log"):
+        return None
+    try:
+        return int(name[:16], 16)
+    except ValueError:
+        return None
 
 
 def segment_header(disk_id: bytes, number: int, size: int) -> bytes:
@@ -216,7 +233,7 @@ def scan_segment(data: bytes, seed: int, sequence: int | None) -> SegmentScan:
             previous = header_checksum
             sequence = found_sequence + 1
     # There is no valid header at `position`, which is normal if only zeros follow.
-    if not data[position:].lstrip(b"\0"):
+    if data.count(0, position) >= size - position:
         return SegmentScan(batches, position, damage="", is_proven=False)
     # The size of the damaged batch is unknown, so non-zero bytes may be its own. Only a later header is proof.
     is_proven = _has_batch_after(data, position, seed, sequence or 0)
@@ -242,6 +259,20 @@ def _has_batch_after(data: bytes, position: int, seed: int, sequence: int) -> bo
         (checksum,) = _CHECKSUM.unpack_from(data, fields_end)
         if checksum == crc32(fields, seed) and found_sequence > sequence:
             return True
+
+
+def iterate_batches(data: bytes) -> Iterator[RecordBatch]:
+    """Yield the adjacent batches in `data`, which were valid when they were written, up to the first damaged one."""
+    position = 0
+    while position + BATCH_HEADER_SIZE <= len(data):
+        magic, body_size, sequence, previous, body_checksum = _BATCH_HEADER.unpack_from(data, position)
+        (checksum,) = _CHECKSUM.unpack_from(data, position + _BATCH_HEADER.size)
+        body_start = position + BATCH_HEADER_SIZE
+        end = body_start + body_size
+        if magic != _BATCH_MAGIC or crc32(memoryview(data)[body_start:end], previous) != body_checksum:
+            return
+        yield RecordBatch(position, end, sequence, checksum)
+        position = end
 
 
 def iterate_records(data: bytes, batch: RecordBatch) -> Iterator[tuple[int, int, int, int, int, bytes]]:

@@ -2,7 +2,7 @@
 Recovery after a restart: read the files of a member's log, and rebuild the log of each Raft group from them.
 
 `SegmentStorage.open` calls `replay`. This module never modifies a file. It returns the repairs that are needed, and the
-storage carries them out.
+storage carries them out. It reads one segment at a time, and keeps only the places of the entries.
 
 records.py has the byte layout of the log. Writing takes place in the second-to-last segment, the active one. Old
 segments are removed once snapshots cover their entries.
@@ -28,13 +28,15 @@ Four rules distinguish the two cases:
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
 from typing import NamedTuple
 from zlib import crc32
 
 from coordlib.errors import StorageCorrupt
-from coordlib.raft.messages import Entry, HardState, SnapshotMeta
+from coordlib.raft.messages import HardState, SnapshotMeta
 from coordlib.storage.base import CORRUPT_REMEDY
 from coordlib.storage.files import FileSystem
+from coordlib.storage.pages import LogPages
 from coordlib.storage.records import (
     CHECKPOINT,
     CLOSED,
@@ -47,7 +49,9 @@ from coordlib.storage.records import (
     SegmentScan,
     check_segment_header,
     iterate_records,
+    parse_segment_name,
     scan_segment,
+    segment_name,
 )
 
 __all__ = [
@@ -56,9 +60,7 @@ __all__ = [
     "GroupLog",
     "RecoveredSegment",
     "Replay",
-    "parse_segment_name",
     "replay",
-    "segment_name",
 ]
 
 LAST_TERM = struct.Struct("<Q")  # the start of a CHECKPOINT record's payload; the vote follows
@@ -67,68 +69,42 @@ _NO_STATE = HardState(0, "")  # term 0, and no vote
 _UNKNOWN_TERM = -1
 
 
-def segment_name(number: int) -> str:
-    return f"{number:016x}.log"
-
-
-def parse_segment_name(name: str) -> int | None:
-    """Return the number in a name such as "000000000000002a.log", or None if `name` is not that of a segment."""
-    if len(name) != 20 or not name.endswith(".log"):
-        return None
-    try:
-        return int(name[:16], 16)
-    except ValueError:
-        return None
-
-
 class GroupLog:
-    """One Raft group's log, as it is rebuilt during recovery. Invariant: entries[0].index == base_index + 1."""
+    """One Raft group's log, as it is rebuilt during recovery. `pages` has the entries after `base_index`."""
 
-    __slots__ = ("base_index", "base_term", "entries", "hard_state")
+    base_index: int  # the index just before the oldest entry that the segments still hold
+    base_term: int  # the term at base_index, or `_UNKNOWN_TERM`
+    last_index: int
+    last_term: int
 
-    def __init__(self, base_index: int = 0, base_term: int = 0, hard_state: HardState = _NO_STATE) -> None:
-        self.base_index = base_index  # the index just before the oldest entry that the segments still hold
-        self.base_term = base_term  # the term at base_index, or `_UNKNOWN_TERM`
-        self.hard_state = hard_state
-        self.entries: list[Entry] = []
+    def __init__(self, pages: LogPages) -> None:
+        self.pages = pages
+        self.hard_state = _NO_STATE
+        self.restart(0, 0)
 
-    @property
-    def last_index(self) -> int:
-        return self.base_index + len(self.entries)
-
-    @property
-    def last_term(self) -> int:
-        return self.entries[-1].term if self.entries else self.base_term
-
-    def append(self, entry: Entry) -> None:
-        """Add `entry`. As in Raft, it replaces any entries that have the same or a higher index."""
-        position = entry.index - self.base_index - 1  # where the entry belongs in `entries`
-        count = len(self.entries)
-        if position == count:
-            self.entries.append(entry)
-        elif 0 <= position < count:
-            del self.entries[position:]
-            self.entries.append(entry)
-        elif 0 < entry.index <= self.base_index:
+    def append(self, index: int, term: int, segment: int, batch: RecordBatch) -> None:
+        """Add an entry of `batch`. As in Raft, it replaces any entries that have the same or a higher index."""
+        if not 0 < index <= self.last_index + 1:
+            raise StorageCorrupt(f"entry {index} follows entry {self.last_index}; {CORRUPT_REMEDY}")
+        if index <= self.base_index:
             # The entry replaces one whose segment has been removed, and with it everything that we have read so far.
             # The term of the entry before it was also in a removed segment.
-            self.entries = [entry]
-            self.base_index = entry.index - 1
-            self.base_term = _UNKNOWN_TERM
-        else:
-            raise StorageCorrupt(f"entry {entry.index} follows entry {self.last_index}; {CORRUPT_REMEDY}")
+            self.restart(index - 1, _UNKNOWN_TERM)
+        self.pages.add(index, index, segment, batch.offset, batch.end)
+        self.last_index = index
+        self.last_term = term
 
     def restart(self, index: int, term: int) -> None:
-        """Discard all entries, so that the log continues after the snapshot at `index` and `term`."""
-        self.entries.clear()
+        """Discard all entries, so that the log continues after the entry at `index`, which has `term`."""
+        self.pages.clear()
         self.base_index = index
         self.base_term = term
+        self.last_index = index
+        self.last_term = term
 
     def adopt_snapshot(self, group: int, snapshot: SnapshotMeta | None) -> bool:
         """
-        Drop the entries that the newest durable snapshot covers.
-
-        Call this last, because only `entries` and `hard_state` are meaningful afterwards.
+        Compare the complete log with the newest durable snapshot, and discard its entries if they do not match.
 
         Returns:
             True if the log does not match the snapshot, in which case the storage must restart the log after the
@@ -147,20 +123,18 @@ class GroupLog:
             )
         # The log matches the snapshot if both have the same term at the snapshot's index. If the log's term there
         # was lost with a removed segment (`_UNKNOWN_TERM`), it also counts as a match.
-        position = index - self.base_index  # the list index of the first entry after the snapshot
-        if position > len(self.entries):
+        if index > self.last_index:
             own_term = None  # the log ends before that index
-        elif position == 0:
+        elif index == self.base_index:
             own_term = self.base_term
         else:
-            own_term = self.entries[position - 1].term
+            own_term = self.pages.read(after=index - 1)[0].term
         if own_term not in (term, _UNKNOWN_TERM):
             # The member received this snapshot from a leader and made it durable, but crashed before it wrote the
             # RESTORED record that restarts the log. A snapshot holds only committed entries, so any of ours that
             # contradict it were never committed, and can be discarded (Raft §7).
             self.restart(index, term)
             return True
-        del self.entries[:position]
         return False
 
 
@@ -202,6 +176,12 @@ def replay(fs: FileSystem, directory: str, names: list[str], disk_id: bytes) -> 
         raise StorageCorrupt(f"{directory} lacks files of its log; {CORRUPT_REMEDY}", path=directory)
 
     groups: dict[int, GroupLog] = {}
+
+    def log_of(group: int) -> GroupLog:
+        if group not in groups:
+            groups[group] = GroupLog(LogPages(fs, directory, group))
+        return groups[group]
+
     segments: list[RecoveredSegment] = []
     notes: list[str] = []
     sequence: int | None = None  # the sequence number that the next batch must have, once a batch has been read
@@ -230,7 +210,7 @@ def replay(fs: FileSystem, directory: str, names: list[str], disk_id: bytes) -> 
         _check_segment_order(directory, numbers, number, has_batches=bool(scan.batches))
 
         previous = segments[-1] if segments else None
-        highest = _apply_segment(path, data, scan, groups, previous)
+        highest = _apply_segment(path, number, data, scan, log_of, previous)
         checksum = seed
         if scan.batches:
             checksum = scan.batches[-1].checksum
@@ -238,6 +218,7 @@ def replay(fs: FileSystem, directory: str, names: list[str], disk_id: bytes) -> 
         segments.append(RecoveredSegment(number, scan.end, checksum, highest))
         if is_active:
             tail, tail_offset = _tail_of(data, scan)
+        del data  # before the next segment is read
     # If the log has no batch yet, the first one gets the sequence number 1.
     return Replay(groups, segments, sequence or 1, tail, tail_offset, obsolete, notes)
 
@@ -301,13 +282,18 @@ def _tail_of(data: bytes, scan: SegmentScan) -> tuple[bytes, int]:
 
 
 def _apply_segment(
-    path: str, data: bytes, scan: SegmentScan, groups: dict[int, GroupLog], previous: RecoveredSegment | None
+    path: str,
+    number: int,
+    data: bytes,
+    scan: SegmentScan,
+    log_of: Callable[[int], GroupLog],
+    previous: RecoveredSegment | None,
 ) -> dict[int, int]:
     """Apply the valid batches of a segment to the groups' logs, and return `RecoveredSegment.highest` for it."""
     highest: dict[int, int] = {}
     for batch in scan.batches:
         try:
-            _apply(data, batch, groups, highest, previous)
+            _apply(number, data, batch, log_of, highest, previous)
         except (StorageCorrupt, UnicodeDecodeError, struct.error) as exc:
             message = f"{path}: batch {batch.sequence} at byte {batch.offset}: {exc}"
             raise StorageCorrupt(message, path=path) from exc
@@ -315,32 +301,30 @@ def _apply_segment(
 
 
 def _apply(
+    number: int,
     data: bytes,
     batch: RecordBatch,
-    groups: dict[int, GroupLog],
+    log_of: Callable[[int], GroupLog],
     highest: dict[int, int],
     previous: RecoveredSegment | None,
 ) -> None:
     """
-    Apply the records of a batch to the groups' logs, and update the segment's `highest` indexes.
+    Apply the records of a batch in segment `number` to the groups' logs, and update the segment's `highest` indexes.
 
     Args:
         previous: The segment before the one that has this batch, or None if that is the oldest that is left.
     """
     is_first_batch = batch.offset == SEGMENT_HEADER_SIZE
     is_linked = False
-    for kind, entry_kind, group, term, index, payload in iterate_records(data, batch):
+    for kind, _entry_kind, group, term, index, payload in iterate_records(data, batch):
         if kind == ENTRY:
-            log = groups.get(group)
-            if log is None:
-                log = groups[group] = GroupLog()
-            log.append(Entry(term, index, entry_kind, payload))
+            log_of(group).append(index, term, number, batch)
             if index > highest.get(group, 0):
                 highest[group] = index
         elif kind == HARD_STATE:
-            groups.setdefault(group, GroupLog()).hard_state = HardState(term, payload.decode())
+            log_of(group).hard_state = HardState(term, payload.decode())
         elif kind == RESTORED:
-            groups.setdefault(group, GroupLog()).restart(index, term)
+            log_of(group).restart(index, term)
             highest[group] = max(index, highest.get(group, 0))
         elif kind == LINK and is_first_batch:
             is_linked = True
@@ -351,9 +335,10 @@ def _apply(
             # Here `term` is the group's current term, and `index` is that of its last entry.
             state = HardState(term, vote=payload[LAST_TERM.size :].decode())
             (last_term,) = LAST_TERM.unpack_from(payload)
-            log = groups.setdefault(group, GroupLog())
+            log = log_of(group)
             if previous is None:  # the checkpoint stands in for the removed segments
-                groups[group] = GroupLog(index, last_term, state)
+                log.restart(index, last_term)
+                log.hard_state = state
             elif (log.hard_state, log.last_index) != (state, index):
                 raise StorageCorrupt(f"group {group}: its checkpoint contradicts the log; {CORRUPT_REMEDY}")
         elif kind != CLOSED:  # a CLOSED record only marks an orderly shutdown

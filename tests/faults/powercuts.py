@@ -52,6 +52,7 @@ from coordlib.storage.segments import SegmentStorage
 from tests.faults.rig import capabilities
 from tests.faults.rig.disks import LoopDisk
 from tests.faults.rig.workspace import Workspace, use_own_mounts
+from tests.support.conformance.storage import read_groups
 
 __all__ = ["main"]
 
@@ -455,7 +456,7 @@ def _until_opened(machine: _Machine) -> list[Message]:
 def _state(storage: LogStorage, recovered: RecoveredDisk) -> dict[int, tuple[RecoveredGroup, bytes]]:
     """Return everything that `storage` holds, including the contents of its newest snapshots."""
     state = {}
-    for number, group in recovered.groups.items():
+    for number, group in read_groups(recovered).items():
         payload = b""
         reader = storage.open_snapshot(number)
         if reader is not None:

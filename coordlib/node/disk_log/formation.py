@@ -361,7 +361,7 @@ class Formation:
 
     term = last_index = snapshot_index = snapshot_size_bytes = 0
     leader = ""
-    is_leader = is_handing_over = is_saving_snapshot = False
+    is_leader = is_handing_over = is_saving_snapshot = is_backlog_full = False
     deadline = NEVER
     counters: dict[str, int] = {}
 

@@ -7,9 +7,9 @@ The follower's side of a snapshot transfer, whose steps `snapshot_senders` descr
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 
 from coordlib.errors import CoordError
+from coordlib.machine.machine import begin_outline
 from coordlib.machine.snapshots import SnapshotSink
 from coordlib.node.actions import (
     RECEIVED,
@@ -29,7 +29,7 @@ __all__ = ["SnapshotReceiver"]
 
 class SnapshotReceiver:
     """
-    Receives a snapshot on a follower, writing each chunk to disk and loading it into a new state at the same time.
+    Receives a snapshot on a follower, and writes each chunk to disk.
 
     A transfer has these steps:
 
@@ -37,18 +37,16 @@ class SnapshotReceiver:
     2. `receive_events` takes the events of streams that this member lacks. A snapshot only refers to events, by their
        position, and every member that counts towards a quorum must have them all.
     3. `stored` offers the snapshot to the Raft core (`RawNode`), once the file is durable.
-    4. `take_state` hands over the new state, if the core has accepted the snapshot.
+    4. `installed` ends the transfer, if the core has accepted the snapshot. `ReplicatedLog` then loads the file.
 
     Disk actions are queued in `out.disk`. Their argument `RECEIVED` distinguishes this snapshot from the member's own.
     """
 
-    def __init__(
-        self, raft: RawNode, out: Actions, begin_restore: Callable[[], SnapshotSink], events: EventStorage
-    ) -> None:
+    def __init__(self, raft: RawNode, out: Actions, events: EventStorage) -> None:
         self._raft = raft
         self._events = events
         self._out = out
-        self._begin_restore = begin_restore
+        self._durable: SnapshotMeta | None = None  # the newest received snapshot on the disk
         self._reset()
 
     def _reset(self) -> None:
@@ -58,7 +56,7 @@ class SnapshotReceiver:
         self._size_bytes = 0
         self._received_bytes = 0
         self._is_becoming_durable = False  # everything has arrived, and `stored` has yet to be called
-        self._sink: SnapshotSink | None = None  # builds the new state
+        self._sink: SnapshotSink | None = None  # checks the snapshot, and finds the events that it needs
 
     def receive(self, sender: str, chunk: SnapshotChunk) -> SnapshotAck | None:
         """
@@ -76,6 +74,11 @@ class SnapshotReceiver:
             return _ack(chunk, next_offset=chunk.size)
         if self._is_becoming_durable:
             return None
+        if self._durable is not None and chunk.meta.index <= self._durable.index:
+            # The leader changed before the core could accept that snapshot. The disk would not keep an older one.
+            self._abort()
+            self._raft.step(sender, InstallSnapshot(chunk.term, self._durable))
+            return _ack(chunk, next_offset=chunk.size)
         is_other_snapshot = self._meta != chunk.meta or self._sender != sender
         has_restarted = chunk.offset == 0 and self._received_bytes > 0
         if is_other_snapshot or has_restarted:
@@ -103,7 +106,7 @@ class SnapshotReceiver:
         self._sender = sender
         self._meta = chunk.meta
         self._size_bytes = chunk.size
-        self._sink = self._begin_restore()
+        self._sink = begin_outline()
         self._out.disk.append(BeginSnapshot(RECEIVED, chunk.meta))
 
     def receive_events(self, sender: str, chunk: EventsChunk) -> SnapshotAck | None:
@@ -145,20 +148,18 @@ class SnapshotReceiver:
 
     def stored(self, meta: SnapshotMeta) -> None:
         """Pass a received snapshot to the Raft core once its file is durable, and acknowledge it to the leader."""
+        self._durable = meta
         if not self._is_becoming_durable:
             return  # the transfer was aborted, because this node has committed the snapshot's entries in the meantime
         self._is_becoming_durable = False
         self._raft.step(self._sender, InstallSnapshot(self._term, meta))
         self._out.send(self._sender, SnapshotAck(self._term, meta.index, self._size_bytes, is_refused=False))
 
-    def take_state(self, meta: SnapshotMeta) -> SnapshotSink:
-        """Return the state built from the received snapshot that the Raft core accepted, and reset the receiver."""
-        sink = self._sink
-        assert sink is not None and self._meta is not None and self._meta.index == meta.index
+    def installed(self, meta: SnapshotMeta) -> None:
+        """End the transfer of the snapshot that the Raft core has accepted."""
         self._reset()
         text = f"installed a snapshot at index {meta.index}"
         self._out.log(logging.INFO, "snapshot.installed", text, index=meta.index, term=meta.term)
-        return sink
 
     def _abort(self) -> None:
         """Forget the current transfer, if any, and discard its file unless that is already complete."""

@@ -1,5 +1,5 @@
 """
-Performs the disk I/O for a member's snapshots (writing, reading and sending them) and for log compaction.
+Performs the disk I/O for writing, reading and sending a member's snapshots, and for reading and compacting its log.
 
 The member's logic performs no I/O, and describes what it needs as `DiskAction`s. The member's driver passes those to
 `DiskAgent.carry_out`, which reports the results back to the `ReplicatedLog`.
@@ -27,6 +27,7 @@ from coordlib.node.actions import (
 )
 from coordlib.node.disk_log.replicated_log import ReplicatedLog
 from coordlib.node.network.links import Links
+from coordlib.raft.messages import Entry
 from coordlib.storage.base import LogStorage, SnapshotReader, SnapshotWriter
 from coordlib.wire.messages import EventsChunk, SnapshotChunk
 
@@ -56,6 +57,9 @@ class DiskAgent:
         bucket = min(duration_ms.bit_length(), len(self.write_counts) - 1)
         self.write_counts[bucket] += 1
         self.writes_ms += duration_ms
+
+    def read_entries(self, after: int) -> list[Entry]:
+        return self._storage.read_entries(self._group, after)
 
     def read_snapshot(self) -> Iterator[bytes]:
         """Yield the payload of the newest snapshot in pieces, or nothing if there is no snapshot."""

@@ -12,7 +12,7 @@ The kernel of a member that keeps the log on its own disk. This module performs 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -26,7 +26,7 @@ from coordlib.node.disk_log.disk_identity import OwnDisk
 from coordlib.node.disk_log.endpoint_search import EndpointSearch
 from coordlib.node.disk_log.formation import Formation
 from coordlib.node.disk_log.peers import DiskPeers
-from coordlib.node.disk_log.replicated_log import ReplicatedLog
+from coordlib.node.disk_log.replicated_log import LogReader, ReplicatedLog
 from coordlib.node.gossip.saving import SavedMaps
 from coordlib.node.member.group import AppliedListener
 from coordlib.node.member.kernel import MemberKernel
@@ -47,7 +47,7 @@ class DiskKernel(MemberKernel):
 
     Args:
         members: The configured endpoint of each member, including this node.
-        identity, recovered, snapshot, events: The group's data as found on disk.
+        identity, recovered, reader, events: The group's data as found on disk.
         random_ticks: Returns a random election timeout between its two arguments.
         group: The number of the Raft group.
         reads_by_lease: If True, the leader may answer reads without asking a quorum while its lease is valid.
@@ -73,7 +73,7 @@ class DiskKernel(MemberKernel):
         limits: Limits,
         identity: DiskIdentity,
         recovered: RecoveredGroup | None,
-        snapshot: Iterable[bytes],
+        reader: LogReader,
         events: EventStorage,
         replica: Replica,
         saved_maps: SavedMaps | None = None,
@@ -117,19 +117,18 @@ class DiskKernel(MemberKernel):
         self._has_warned_of_stranger = False
         # The arguments that are needed when this member joins a cluster.
         self._random_ticks = self._leadership.election_timeouts(random_ticks)
+        self._reader = reader
         self._reads_by_lease = reads_by_lease
         self._core_type = core_type
         if identity.cluster_uuid:
-            self._enter_cluster(recovered, snapshot, has_restarted=True)
+            self._enter_cluster(recovered, has_restarted=True)
         else:
             self.log = Formation(self.peers, out, random_bytes, wants_bootstrap=wants_bootstrap)
             machine = self._make_machine((), self._disk_space.admit)
             check_known = partial(self.profiles.check_known, machine)
             self.group = self._make_group(self.log, machine, check_known=check_known, early_releases=None)
 
-    def _enter_cluster(
-        self, recovered: RecoveredGroup | None, snapshot: Iterable[bytes], *, has_restarted: bool
-    ) -> None:
+    def _enter_cluster(self, recovered: RecoveredGroup | None, *, has_restarted: bool) -> None:
         """Create the replicated log, the state machine and the group, once this member belongs to a cluster."""
         disks = self._own_disk.identity.disks
         # The state starts with the founding members, as (name, endpoint, disk id). Leave the endpoints empty, because
@@ -142,8 +141,8 @@ class DiskKernel(MemberKernel):
             peers=self.peers,
             out=self.out,
             recovered=recovered,
-            snapshot=snapshot,
-            begin_restore=machine.begin_restore,
+            reader=self._reader,
+            machine=machine,
             events=self._events,
             random_ticks=self._random_ticks,
             now=self._now,
@@ -199,7 +198,7 @@ class DiskKernel(MemberKernel):
         self._now = now
         if identity.cluster_uuid and not self.is_formed:
             self.timers.remove(self.group.timers)  # the group that was built on `Formation` is replaced
-            self._enter_cluster(None, (), has_restarted=False)
+            self._enter_cluster(None, has_restarted=False)
         elif self.is_formed:
             # This raises `MemberRemoved` if the new member list excludes this member. The check comes after the write,
             # so that the member still knows of its removal at its next start.

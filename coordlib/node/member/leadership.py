@@ -9,7 +9,7 @@ module performs no I/O.
 Members are *ranked* by these criteria, the most important first:
 
 1. Any priority above 0 beats priority 0. The priority is a setting of each member.
-2. A *fit* member beats an unfit one. A member is unfit while it keeps stalling, and while it is closing.
+2. A *fit* member beats an unfit one. A member is unfit while it keeps stalling, loads a snapshot, or closes.
 3. A higher priority beats a lower one.
 4. If the cluster is split into shards, each shard prefers the members in a different order, so that the leaders are
    spread evenly (see `succession`).
@@ -115,7 +115,7 @@ class Leadership:
         if late_ms >= self._stall_ms:
             self._stalling_until_ms[name] = now + STALLS_MS
 
-    def review(self, raft: Consensus, now: int) -> None:
+    def review(self, raft: Consensus, now: int, *, is_loading: bool = False) -> None:
         """
         Reassess whether this member is fit to lead, and hand over the leadership if a better member is up to date.
 
@@ -129,7 +129,7 @@ class Leadership:
                 "lead for now. Check its disk, and the load of its process"
             )
             self._out.log(logging.WARNING, "leader.unfit", text)
-        profiles.set_fit(is_fit)
+        profiles.set_fit(is_fit and not is_loading)
         if not raft.is_transferring:
             self._yield_to_better_member(raft, now, is_fit=is_fit)
         self._committed = raft.commit_index

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from typing import Final
 
 from coordlib.errors import QuotaExceeded
+from coordlib.machine.locks import Locks
 from coordlib.machine.machine import Machine
 from coordlib.node.member.profiles import Profiles
 from coordlib.quotas import MEMORY_LIMIT_NAME, REMEDIES, Quotas
@@ -29,13 +30,16 @@ RESERVE_BYTES: Final = 100 << 20
 SHARD_RESERVE_BYTES: Final = 50 << 20
 """The memory that is set aside for each further shard, which has a process of its own."""
 
-COPIES: Final = 5
+COPIES: Final = 2.5
 """
 The memory that is allowed for each byte of state.
 
-Besides the state itself, there is the log, the allocator's waste, and a second copy while a follower catches up or a
-snapshot still holds deleted keys. Replacing a state of large values has taken up to 4.6 times its size.
+Besides the state itself, there are the replaced values that an open snapshot still holds, the allocator's waste when
+small values give way to large ones, and the records that need no room, such as remembered commits.
 """
+
+COPIES_0_7: Final = 5
+"""What a member of 0.7.0 needs, because it holds its whole log in memory, and two states while it catches up."""
 
 ROOM_BYTES_MIN: Final = 8 << 20  # for all shards together
 READ_LIMIT_EVERY_MS: Final = 5000  # an operator can change the limit of a running process
@@ -67,7 +71,7 @@ class MemoryRoom:
         if not limits:
             return
         name = min(limits, key=limits.__getitem__)
-        room_bytes = self._room_bytes(limits[name])
+        room_bytes = self._room_bytes(machine, limits[name])
         wanted = machine.data_size_bytes + growth_bytes
         if wanted > room_bytes:
             raise QuotaExceeded(
@@ -85,9 +89,11 @@ class MemoryRoom:
         limits = self._profiles.memory_limits
         if not limits:
             return {}
-        return {MEMORY_LIMIT_NAME: (machine.data_size_bytes, self._room_bytes(min(limits.values())))}
+        return {MEMORY_LIMIT_NAME: (machine.data_size_bytes, self._room_bytes(machine, min(limits.values())))}
 
-    def _room_bytes(self, limit_bytes: int) -> int:
+    def _room_bytes(self, machine: Machine, limit_bytes: int) -> int:
         """Return how large this shard's state may grow on a member with a memory limit of `limit_bytes`."""
         spare_bytes = limit_bytes - RESERVE_BYTES - (self._shard_count - 1) * SHARD_RESERVE_BYTES
-        return max(ROOM_BYTES_MIN, spare_bytes // COPIES) // self._shard_count
+        may_have_0_7 = not machine.kind(Locks).has_continued_tokens()  # see `continuation`
+        copies = COPIES_0_7 if may_have_0_7 else COPIES
+        return max(ROOM_BYTES_MIN, int(spare_bytes / copies)) // self._shard_count

@@ -84,7 +84,7 @@ class MemberProcess(SimulatedProcess, MemberDriver):
             limits=world.limits,
             identity=recovered.identity,
             recovered=recovered.groups.get(world.group),
-            snapshot=self._disk.read_snapshot(),
+            reader=self._disk,
             events=storage.events(world.group),
             replica=self.replica,
             saved_maps=self._load_maps(),

@@ -60,6 +60,9 @@ right moment, so it is added several times.
 COMMON_KINDS: Final = FAULT_KINDS.keys() - {"mute_leaders", "slow_all_disks"}
 """The kinds of fault that any plan may have. The other two leave little room for further faults."""
 
+TAIL_SIZES_BYTES: Final = (1, 1, 2_000)
+"""The sizes of the log's tail, which are so small that members read their entries from the disk all the time."""
+
 SMALL_SHARE = 0.2
 """The probability that a setting in `SMALL_SIZES` or `SMALL_LIMITS` gets a value small enough for the run to reach."""
 SMALL_SIZES: Final = {
@@ -269,7 +272,7 @@ def _add_shards(chance: RandomStream, plan: Plan) -> Plan:
         members=3,
         clients=2,
         timings=(timing,),
-        tunings=(Tuning(snapshot_entries=100, entries_retained=5),),
+        tunings=(Tuning(snapshot_entries=100, entries_retained=5, tail_size_bytes=1),),
         faults=draw_faults(chance, members=3, clients=2, from_ms=FAULTS_FROM_MS, to_ms=SAFETY_MS, kinds=COMMON_KINDS),
         forming_faults=_draw_forming_faults(chance, 3),
     )
@@ -382,8 +385,9 @@ def _draw_tunings(chance: RandomStream, *, is_padded: bool) -> tuple[Tuning, ...
             ),
             append_entries_max=append_entries_max,
             inflight_messages_max=inflight_messages_max,
+            tail_size_bytes=tail_size_bytes,
         )
-        for _ in range(chance.choice((1, 2, 3)))
+        for tail_size_bytes in TAIL_SIZES_BYTES[: chance.choice((1, 2, 3))]
     )
 
 

@@ -26,6 +26,8 @@ SOMETIMES: dict[str, str] = {
     "truncated_conflict": "entries of a follower were replaced because a later leader lacked them",
     "truncated_two_terms": "entries of at least two terms were replaced (Raft figure 7)",
     "snapshot_installed": "a member installed a leader's snapshot",
+    "snapshot_loading": "a follower took more than one turn to load a snapshot",
+    "follower_behind_tail": "a follower needed entries that its leader had only on disk",
     "snapshot_recovered": "a member started from its own snapshot and the log after it",
     "leader_deposed": "a leader learned of its successor, or lost its quorum",
     "restart_lost_unsynced": "a power cut erased unsynced data",

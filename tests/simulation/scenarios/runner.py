@@ -20,6 +20,7 @@ from coordlib.config.model import Timing
 from coordlib.errors import CoordError
 from coordlib.machine import commands
 from coordlib.machine.members import MemberRegistry
+from coordlib.raft.messages import Entry
 from coordlib.storage.records import SEGMENT_HEADER_SIZE
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.client_process import RunningOperation
@@ -127,7 +128,8 @@ class ScenarioRunner(Assertions):
                 continue
             log = raft.log
             role = raft.role.name.lower() if process.is_up else "down"
-            text = entries_text(log.slice(log.start_index, log.last_index))
+            indexes = range(log.start_index + 1, log.last_index + 1)  # the member may be down, and unable to read them
+            text = entries_text([Entry(log.term_at(index), index, 0, b"") for index in indexes])
             if log.start_index:
                 text = f"({log.start_index}@{log.start_term}) {text}"
             numbers = (str(raft.commit_index), str(process.machine.applied_index))

@@ -13,7 +13,7 @@ import pytest
 
 from coordlib.errors import ClusterClosed, InvariantViolation, NotStarted, StartError, StorageCorrupt
 from coordlib.raft.messages import Configuration, Entry, EntryKind, HardState, SnapshotMeta
-from coordlib.storage.base import LogCut, LogStorage, Persist, RecoveredGroup
+from coordlib.storage.base import LogCut, LogStorage, Persist, RecoveredDisk, RecoveredGroup
 
 __all__ = ["StorageSuite", "make_entries", "make_event", "make_meta", "write_snapshot"]
 
@@ -41,6 +41,11 @@ def write_snapshot(storage: LogStorage, group: int, meta: SnapshotMeta, payload:
     writer = storage.create_snapshot(group, meta)
     writer.write(payload)
     writer.finish()
+
+
+def read_groups(recovered: RecoveredDisk) -> dict[int, RecoveredGroup]:
+    """Return the recovered groups, with their entries read into lists."""
+    return {number: group._replace(entries=list(group.entries)) for number, group in recovered.groups.items()}
 
 
 class StorageSuite(ABC):
@@ -72,7 +77,7 @@ class StorageSuite(ABC):
         recovered = self.storage.open()
         assert not recovered.is_new
         assert recovered.notes == []
-        return recovered.groups
+        return read_groups(recovered)
 
     def write(self, *batch: Persist) -> None:
         self.storage.write(batch)

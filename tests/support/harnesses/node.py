@@ -11,10 +11,11 @@ from coordlib.api.maps.base import _MapBase
 from coordlib.config.model import Timing, Tuning
 from coordlib.machine.features import known_features
 from coordlib.machine.limits import Limits
+from coordlib.node.member.disk import DiskAgent
 from coordlib.node.member.disk_kernel import DiskKernel
 from coordlib.operations.request import OpGen
 from coordlib.storage.base import FORMAT_VERSION, DiskIdentity
-from coordlib.storage.memory import MemoryEvents
+from coordlib.storage.memory import MemoryEvents, MemoryStorage
 from coordlib.testing.simulation.client_process import ClientProcess
 from coordlib.testing.simulation.member_process import MemberProcess
 from coordlib.testing.simulation.world import Process, World
@@ -31,6 +32,8 @@ def make_kernel(count: int, **arguments: Any) -> DiskKernel:
 
     By default, its disk is empty and its clock is fixed at `NOW`.
     """
+    storage = MemoryStorage(node_id="n1", cluster_name="shop", new_disk_id=b"1" * 16)
+    storage.open()
     defaults: dict[str, Any] = {
         "node_id": "n1",
         "members": {f"n{number}": f"memory://n{number}" for number in range(1, count + 1)},
@@ -39,7 +42,7 @@ def make_kernel(count: int, **arguments: Any) -> DiskKernel:
         "limits": Limits(),
         "identity": DiskIdentity(FORMAT_VERSION, "n1", b"1" * 16, "shop", b"", ()),
         "recovered": None,
-        "snapshot": (),
+        "reader": DiskAgent(storage, 0),
         "events": MemoryEvents(),
         "replica": new_replica(),
         "random_bytes": lambda size: b"\1" * size,

@@ -36,10 +36,11 @@ def make_node(
     """Return a node that starts at tick `now` with the given persistent state."""
     configuration = Configuration(tuple(voters), tuple(learners))
     return RawNode(
-        RaftConfig(node_id=node_id, **settings),
+        RaftConfig(node_id=node_id, **{"tail_size_bytes": 1 << 40, **settings}),
         hard_state=HardState(term, vote),
         snapshot=snapshot or SnapshotMeta(0, 0, configuration),
         entries=entries,
+        read_entries=lambda after: [entry for entry in entries if entry.index > after],
         random_ticks=random_ticks or (lambda low, high: low),
         now=now,
         decode_configuration=decode_configuration,

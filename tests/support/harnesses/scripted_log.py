@@ -13,7 +13,7 @@ class ScriptedLog:
     """The in-memory `OrderedLog` of member "n1". It commits entries only when the test calls `commit`."""
 
     snapshot_index = snapshot_size_bytes = 0
-    is_saving_snapshot = is_handing_over = is_full = wants_commits = False
+    is_saving_snapshot = is_handing_over = is_full = is_backlog_full = wants_commits = False
     received_ms = 0
     restored: SnapshotSink | None = None
 

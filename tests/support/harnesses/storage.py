@@ -21,7 +21,7 @@ from coordlib.storage.base import LogStorage, Persist, RecoveredDisk, RecoveredG
 from coordlib.storage.files import FileSystem
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import CrashNow, SimulatedFileSystem
-from tests.support.conformance.storage import make_entries, make_meta
+from tests.support.conformance.storage import make_entries, make_meta, read_groups
 
 DIRECTORY = "/data"
 
@@ -138,7 +138,7 @@ class Model:
         """
         nothing = RecoveredGroup(HardState(0, ""), None, [])
         # The model does not keep dropped entries, so it ignores `cut_from`.
-        known = {number: group._replace(cut_from=(0, 0)) for number, group in recovered.groups.items()}
+        known = {number: group._replace(cut_from=(0, 0)) for number, group in read_groups(recovered).items()}
         groups = {number: group for number, group in known.items() if group != nothing}
         found = (recovered.identity.cluster_uuid, groups)
         candidates = [self.recovered()]
@@ -198,6 +198,13 @@ class StorageDriver:
 
     def write(self, batch: list[Persist]) -> None:
         self.model.attempt(lambda model: model.write(batch), lambda: self.storage.write(batch))
+        for number, group in self.model.groups.items():
+            expected = [entry for entry in group.entries if entry.index > group.snapshot_index]
+            while expected:
+                found = self.storage.read_entries(number, after=expected[0].index - 1)
+                assert found
+                assert found == expected[: len(found)]
+                del expected[: len(found)]
 
     def persist(self, number: int) -> Persist:
         rng = self.rng

@@ -91,7 +91,7 @@ def test_a_flipped_bit_in_the_last_write_looks_like_a_torn_tail() -> None:
         fs = driver.fs.clone()
         fs.flip_bit(SEGMENT_1, offset, offset % 8)
         recovered = make_storage(fs).open()
-        assert before[0].entries[:-1] == recovered.groups[0].entries
+        assert before[0].entries[:-1] == list(recovered.groups[0].entries)
         assert len(recovered.notes) == 1
         assert "never acknowledged, unless" in recovered.notes[0]
 

@@ -159,7 +159,7 @@ def test_a_forked_child_closes_its_files_and_leaves_the_parents_lock(tmp_path: P
     storage.write([Persist(0, None, make_entries(1, 1))])
     storage.close()
     storage = make(tmp_path)
-    assert make_entries(1, 1) == storage.open().groups[0].entries
+    assert make_entries(1, 1) == list(storage.open().groups[0].entries)
     storage.close()
 
 
@@ -218,7 +218,7 @@ def test_after_a_failed_write_this_process_never_opens_the_directory_again(
     def next_process() -> None:
         posix._failed_directories.clear()
         recovered = make(tmp_path).open()
-        assert make_entries(1, 2) == recovered.groups[0].entries[:2]
+        assert make_entries(1, 2) == list(recovered.groups[0].entries)[:2]
 
     in_child(next_process)
 
@@ -271,7 +271,7 @@ def test_after_an_interrupted_write_the_storage_must_be_reopened() -> None:
     with pytest.raises(StorageFailed, match="interrupted"):
         storage.write([Persist(0, None, make_entries(2, 2, 2))])
     storage.close()
-    assert make_entries(1, 2) == make_storage(fs).open().groups[0].entries
+    assert make_entries(1, 2) == list(make_storage(fs).open().groups[0].entries)
 
 
 def test_a_full_disk_during_a_snapshot_makes_later_writes_fail() -> None:
@@ -286,7 +286,7 @@ def test_a_full_disk_during_a_snapshot_makes_later_writes_fail() -> None:
         storage.write([Persist(0, None, make_entries(4, 4))])
     storage.close()
     fs.kill()
-    assert make_entries(1, 3) == make_storage(fs).open().groups[0].entries
+    assert make_entries(1, 3) == list(make_storage(fs).open().groups[0].entries)
     assert not [path for path in fs.paths() if path.endswith(".tmp")]
 
 

@@ -11,6 +11,7 @@ from coordlib.raft.messages import Configuration, Entry, EntryKind, HardState, S
 from coordlib.storage.base import FORMAT_VERSION, DiskIdentity, Persist, RecoveredDisk, RecoveredGroup
 from coordlib.storage.posix import PosixFileSystem
 from coordlib.storage.segments import SegmentStorage
+from tests.support.conformance.storage import read_groups
 from tests.support.harnesses.storage import make_storage
 
 FIXTURES = Path(__file__).parent / "fixtures"
@@ -67,7 +68,7 @@ def read(directory: Path) -> RecoveredDisk:
     events.resume(1, 31)
     assert [event for position in range(1, 31) for event in events.read(position, 1, 0)] == EVENTS
     storage.close()
-    return recovered
+    return recovered._replace(groups=read_groups(recovered))
 
 
 @pytest.mark.parametrize("version", range(1, FORMAT_VERSION + 1))

@@ -7,10 +7,13 @@ import pytest
 from coordlib.errors import StorageCorrupt
 from coordlib.machine.machine import Machine
 from coordlib.node.actions import RECEIVED
+from coordlib.node.member.disk import DiskAgent
 from coordlib.raft.messages import Configuration, Entry, EntryKind, HardState, SnapshotMeta, VoteReply
 from coordlib.raft.rawnode import Role
 from coordlib.storage.base import FORMAT_VERSION, DiskIdentity, RecoveredGroup
+from coordlib.storage.memory import MemoryStorage
 from coordlib.wire.messages import SnapshotChunk
+from tests.support.conformance.storage import write_snapshot
 from tests.support.harnesses.node import NOW, make_kernel
 from tests.support.harnesses.raft import campaign
 
@@ -21,7 +24,9 @@ IDENTITY = DiskIdentity(
 
 
 def test_a_snapshot_replaces_the_entries_that_are_waiting_to_be_applied() -> None:
-    kernel, ahead = make_kernel(3, identity=IDENTITY), Machine()
+    storage = MemoryStorage(node_id="n1", cluster_name="shop", new_disk_id=b"1" * 16)
+    storage.open()
+    kernel, ahead = make_kernel(3, identity=IDENTITY, reader=DiskAgent(storage, 0)), Machine()
     log, peers, machine = kernel.raft_log, kernel.peers, kernel.group.machine
     peers.known["n2"].is_trusted = True
     log.committed.append(Entry(1, 1, EntryKind.COMMAND, b""))
@@ -31,11 +36,15 @@ def test_a_snapshot_replaces_the_entries_that_are_waiting_to_be_applied() -> Non
     meta = SnapshotMeta(9, 1, Configuration(MEMBERS))
     assert log.receive("n2", SnapshotChunk(1, meta, len(data), 0, data), NOW)
     log.tick(NOW)
+    write_snapshot(storage, 0, meta, data)
     log.snapshot_stored(RECEIVED, meta)
     assert log.advance(NOW)
     log.persisted()
     assert not log.committed
-    assert log.restored is not None
+    assert machine.is_loading
+    while log.restored is None:
+        assert log.deadline <= NOW
+        log.tick(NOW)
     log.restored.finish()
     assert machine.applied_index == log.snapshot_index == 9
 

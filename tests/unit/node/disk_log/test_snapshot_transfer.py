@@ -9,8 +9,6 @@ from typing import Any, cast
 import pytest
 
 from coordlib.config.model import Tuning
-from coordlib.machine.limits import Limits
-from coordlib.machine.machine import Machine
 from coordlib.machine.snapshots import SnapshotSource
 from coordlib.node.actions import (
     OWN,
@@ -195,7 +193,7 @@ def test_a_snapshot_that_the_follower_already_has_is_acknowledged() -> None:
     configuration = Configuration(("a", "b", "c"))
     raft = make_node("a", "abc", term=2, snapshot=SnapshotMeta(9, 2, configuration))
     out = Actions(0)
-    receiver = SnapshotReceiver(raft, out, Machine(Limits()).begin_restore, MemoryEvents())
+    receiver = SnapshotReceiver(raft, out, MemoryEvents())
     ack = receiver.receive("b", SnapshotChunk(2, SnapshotMeta(9, 2, configuration), 5000, 0, b"x"))
     assert ack == SnapshotAck(2, 9, 5000, False)
     assert out.disk == []
@@ -245,7 +243,7 @@ def test_a_second_transfer_starts_from_the_beginning_and_ignores_replies_to_the_
 
 
 def test_a_receiver_starts_over_when_another_member_sends_the_snapshot() -> None:
-    receiver = SnapshotReceiver(cast(RawNode, StubRaft()), Actions(0), Machine(Limits()).begin_restore, MemoryEvents())
+    receiver = SnapshotReceiver(cast(RawNode, StubRaft()), Actions(0), MemoryEvents())
     assert receiver.receive("b", chunk_of(10, 0, b"CLSN")) == SnapshotAck(2, 10, 4, False)
     assert receiver.receive("c", chunk_of(10, 4, b"\0")) == SnapshotAck(2, 10, 0, False)
     assert receiver.receive("c", chunk_of(10, 0, b"CLS")) == SnapshotAck(2, 10, 3, False)
@@ -293,7 +291,7 @@ def test_a_transfer_to_a_silent_follower_is_reported_as_failed() -> None:
 
 def test_an_unreadable_snapshot_is_refused_and_discarded() -> None:
     out = Actions(0)
-    receiver = SnapshotReceiver(cast(RawNode, StubRaft()), out, Machine(Limits()).begin_restore, MemoryEvents())
+    receiver = SnapshotReceiver(cast(RawNode, StubRaft()), out, MemoryEvents())
     assert receiver.receive("b", chunk_of(10, 0, b"x" * 100)) == SnapshotAck(2, 10, 0, True)
     assert out.disk[1:] == [AbortSnapshot(RECEIVED)]
     assert "the snapshot from 'b' cannot be read" in out.events[-1].message
@@ -303,7 +301,7 @@ def test_an_unreadable_snapshot_is_refused_and_discarded() -> None:
 @pytest.mark.parametrize(("sender", "index"), [("c", 10), ("b", 9)])
 def test_events_that_belong_to_another_transfer_are_not_stored(sender: str, index: int) -> None:
     events = MemoryEvents()
-    receiver = SnapshotReceiver(cast(RawNode, StubRaft()), Actions(0), Machine(Limits()).begin_restore, events)
+    receiver = SnapshotReceiver(cast(RawNode, StubRaft()), Actions(0), events)
     receiver.receive("b", chunk_of(10, 0, b"CLSN"))
     assert receiver.receive_events(sender, EventsChunk(2, index, 1, (b"event",))) == SnapshotAck(2, index, 0, False)
     assert events.next == 1
