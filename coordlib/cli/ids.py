@@ -79,10 +79,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     for sub in (inspecting, mint):
         sub.add_argument("--name", help="name of an id generator in the cluster")
         sub.add_argument(
-            "--layout", choices=LAYOUTS, help="default: the generator's layout, or else the default layout"
+            "--layout",
+            type=str.lower,
+            choices=LAYOUTS,
+            help="default: the generator's layout, or else the default layout",
         )
         sub.add_argument(
             "--form",
+            type=str.lower,
             choices=("decimal", "base32", "base62", "hex"),
             default="decimal",
             help="format of the ids; default: decimal",

@@ -9,9 +9,9 @@ base62     11      0-9 A-Z a-z                              URLs; needs a case-s
 hex        16      0-9 a-f                                  machines
 =========  ======  =======================================  ==============================================
 
-The parsers only accept exactly what the formatters produce. They reject the wrong case, Crockford's aliases i, l and o,
-missing leading zeros, and whitespace. Otherwise one id would have several spellings, and therefore several keys in a
-table, a cache or a signature. Normalise base32 input that a user has typed with `text.strip().upper()`.
+The parsers of base32 and hex ignore case. Otherwise, the parsers only accept what the formatters produce, and reject
+Crockford's aliases I, L and O, missing leading zeros, and whitespace. Because an id has several spellings, use the
+parsed number as the key of a table or a cache, and not the text that a user has sent.
 """
 
 from __future__ import annotations
@@ -28,11 +28,13 @@ _ID_MAX: Final = (1 << 63) - 1
 class _Format:
     """A fixed-width text format for ids, defined by its digits in ascending order."""
 
-    def __init__(self, name: str, digits: str, width: int) -> None:
+    def __init__(self, name: str, digits: str, width: int, *, ignores_case: bool) -> None:
         self.name = name
         self.digits = digits
         self.width = width
         self.values = {digit: value for value, digit in enumerate(digits)}
+        if ignores_case:
+            self.values |= {digit.swapcase(): value for value, digit in enumerate(digits)}
 
     def format(self, number: int) -> str:
         if isinstance(number, bool) or not isinstance(number, int) or not 0 <= number <= _ID_MAX:
@@ -68,9 +70,11 @@ class _Format:
         return number
 
 
-_BASE32: Final = _Format("base32", "0123456789ABCDEFGHJKMNPQRSTVWXYZ", 13)
-_BASE62: Final = _Format("base62", "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz", 11)
-_HEX: Final = _Format("hex", "0123456789abcdef", 16)
+_BASE32: Final = _Format("base32", "0123456789ABCDEFGHJKMNPQRSTVWXYZ", 13, ignores_case=True)
+_BASE62: Final = _Format(
+    "base62", "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz", 11, ignores_case=False
+)
+_HEX: Final = _Format("hex", "0123456789abcdef", 16, ignores_case=True)
 
 
 def to_base32(number: int) -> str:
@@ -87,7 +91,7 @@ def to_base32(number: int) -> str:
 
 def from_base32(text: str) -> int:
     """
-    Parse an id that was formatted by `to_base32`. Lower-case letters, Crockford's aliases and hyphens are rejected.
+    Parse an id that was formatted by `to_base32`, in either case. Crockford's aliases and hyphens are rejected.
 
     Raises:
         UsageError: `text` is not in that format. The message describes the problem.
@@ -109,7 +113,7 @@ def to_base62(number: int) -> str:
 
 def from_base62(text: str) -> int:
     """
-    Parse an id that was formatted by `to_base62`.
+    Parse an id that was formatted by `to_base62`. Case matters, because base62 has different digits in each.
 
     Raises:
         UsageError: `text` is not in that format. The message describes the problem.
@@ -129,7 +133,7 @@ def to_hex(number: int) -> str:
 
 def from_hex(text: str) -> int:
     """
-    Parse an id that was formatted by `to_hex`.
+    Parse an id that was formatted by `to_hex`, in either case.
 
     Raises:
         UsageError: `text` is not in that format. The message describes the problem.

@@ -18,6 +18,10 @@ def test_ids_of_other_systems_are_read_without_a_cluster(cli: CommandLine) -> No
     assert "2022-06-28T16:07:40.105Z" in cli("ids inspect 1541815603606036480 --layout twitter")
 
 
+def test_case_is_ignored_in_choices_and_in_hexadecimal_ids(cli: CommandLine) -> None:
+    assert cli("ids inspect 00000000000000FF --form HEX --layout Discord") == cli("ids inspect 255 --layout discord")
+
+
 def test_every_layout_can_be_named(cli: CommandLine) -> None:
     for name in LAYOUTS:
         assert f"layout {name}" in cli(f"ids inspect 1 --layout {name}")

@@ -1,4 +1,4 @@
-"""Tests of the text forms of ids, which sort like the numbers and allow only one spelling of each id."""
+"""Tests of the text forms of ids, which sort like the numbers and allow no other spellings than another case."""
 
 from __future__ import annotations
 
@@ -49,12 +49,22 @@ def test_texts_sort_like_the_numbers(form: Form, numbers: list[int]) -> None:
 
 @each_form
 @given(text=st.text(max_size=20) | st.text(alphabet="0123456789abcdefXYZxyzilouILOU-", min_size=11, max_size=16))
-def test_every_id_has_only_one_text(form: Form, text: str) -> None:
+def test_the_texts_of_an_id_differ_only_in_case(form: Form, text: str) -> None:
     try:
         number = form.read(text)
     except UsageError:
         return
-    assert form.write(number) == text
+    assert form.write(number).lower() == text.lower()
+
+
+@given(number=ids)
+def test_case_is_ignored_in_base32_and_hex(number: int) -> None:
+    assert from_base32(to_base32(number).lower()) == number
+    assert from_hex(to_hex(number).upper()) == number
+
+
+def test_case_matters_in_base62() -> None:
+    assert (from_base62("0000000000A"), from_base62("0000000000a")) == (10, 36)
 
 
 @each_form
@@ -78,7 +88,7 @@ def test_digits_have_their_standard_values() -> None:
 @pytest.mark.parametrize(
     ("read", "text", "says"),
     [
-        (from_base32, "7zzzzzzzzzzzz", "'z' at place 2"),
+        (from_base32, "7lzzzzzzzzzzz", "'l' at place 2"),
         (from_base32, "000000000000O", "'O' at place 13"),
         (from_base32, "000000000000I", "'I' at place 13"),
         (from_base32, "000000000000U", "'U' at place 13"),
@@ -87,7 +97,7 @@ def test_digits_have_their_standard_values() -> None:
         (from_base62, " 0000000000", "' ' at place 1"),
         (from_base62, "000000000_0", "'_' at place 10"),
         (from_base62, "0000000000٣", "at place 11"),
-        (from_hex, "000000000000000A", "'A' at place 16"),
+        (from_hex, "000000000000000G", "'G' at place 16"),
         (from_hex, "0x00000000000001", "'x' at place 2"),
         (from_hex, "", "16 characters, not 0"),
     ],
