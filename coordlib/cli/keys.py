@@ -20,21 +20,20 @@ from __future__ import annotations
 
 import argparse
 import os
-import re
 import stat
 import tempfile
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Final
 
 from coordlib import system
 from coordlib.cli.client import format_table, local_member
 from coordlib.cli.options import ENVIRONMENT_HELP, add_actions, add_setting_options
 from coordlib.cli.output import show
 from coordlib.cli.settings import client_settings
+from coordlib.config.durations import parse_with_units
 from coordlib.config.model import ClientSettings, check_name, check_secrets
-from coordlib.config.sources import load_secret
+from coordlib.config.sources import load_secret, secret_in
 from coordlib.errors import ConfigError, UsageError
 from coordlib.machine.commands import KeyRole
 from coordlib.monitoring.health import Survey, by_shard
@@ -42,8 +41,6 @@ from coordlib.monitoring.observer import MonitoringClient
 from coordlib.wire.keys import Claims, ClusterKeys, generate_secret
 
 __all__ = ["add_arguments", "run"]
-
-_UNITS: Final = {"d": "days", "h": "hours", "m": "minutes", "s": "seconds"}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -135,12 +132,9 @@ def _client_key(arguments: argparse.Namespace) -> str:
 
 def _expiry_ms(text: str) -> int:
     now = datetime.now(UTC)
+    seconds = parse_with_units(text)  # a bare number is refused, because it is more likely to mean days than seconds
     try:
-        if duration := re.fullmatch(r"(\d+)([dhms])", text):
-            amount, unit = duration.groups()
-            expiry = now + timedelta(**{_UNITS[unit]: int(amount)})
-        else:
-            expiry = datetime.fromisoformat(text)
+        expiry = datetime.fromisoformat(text) if seconds is None else now + timedelta(seconds=seconds)
     except ValueError, OverflowError:
         expiry = None
     if expiry is None or expiry.tzinfo is None:
@@ -252,10 +246,13 @@ def _save_secrets(path: str, secrets: Sequence[str]) -> None:
 def _replace_secret_file(path: Path, secrets: Sequence[str]) -> None:
     """Write `secrets` to the secret file atomically and durably, preserving its comments, owner and mode."""
     before = path.stat()
-    comments = [line for line in path.read_text(encoding="utf-8").splitlines() if line.startswith("#")]
+    lines = path.read_text(encoding="utf-8-sig").split("\n")
+    comments = [line for line in lines if line.strip() and not secret_in(line)]
+    old_lines = {secret_in(line): line for line in lines}  # a secret that stays keeps the comment after it
+    secret_lines = [old_lines.get(secret, secret) for secret in secrets]
     with tempfile.TemporaryDirectory(dir=path.parent, prefix=".coordlib-") as private:
         with open(f"{private}/secret", "w", encoding="utf-8") as file:
-            print(*comments, *secrets, sep="\n", file=file, flush=True)
+            print(*comments, *secret_lines, sep="\n", file=file, flush=True)
             os.fchown(file.fileno(), before.st_uid, before.st_gid)
             os.fchmod(file.fileno(), stat.S_IMODE(before.st_mode))
             system.sync(file.fileno())

@@ -26,7 +26,7 @@ from coordlib.api.cluster.cluster import Cluster
 from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.inspection import describe_holder
 from coordlib.api.locks.lock import Lock
-from coordlib.cli.options import ENVIRONMENT_HELP, add_setting_options
+from coordlib.cli.options import ENVIRONMENT_HELP, add_setting_options, duration
 from coordlib.cli.output import show_error
 from coordlib.cli.standby import StandbyMember
 from coordlib.config.model import milliseconds
@@ -63,7 +63,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("lock", metavar="NAME", help="the name of the lock")
     parser.add_argument(
-        "--timeout", dest="wait", metavar="SECONDS", type=float, help="how long to wait for the lock; default: no limit"
+        "--timeout",
+        dest="wait",
+        metavar="SECONDS",
+        type=duration,
+        help="how long to wait for the lock; default: no limit",
     )
     parser.add_argument(
         "--skip",
@@ -73,7 +77,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--kill-after",
         metavar="SECONDS",
-        type=float,
+        type=duration,
         default=5.0,
         help="the time between SIGTERM and SIGKILL when the lock is lost. After a crash or a partition, the lock stays "
         "busy for as long, up to an hour; default: 5",

@@ -14,7 +14,7 @@ from dataclasses import asdict
 from coordlib.api.admin.member_lists import MemberInfo
 from coordlib.api.admin.members import Members
 from coordlib.cli.client import Client, format_table
-from coordlib.cli.options import add_actions
+from coordlib.cli.options import add_actions, duration
 from coordlib.cli.output import show, show_error
 from coordlib.config.model import host_of, is_loopback
 from coordlib.errors import CommitTimeout, UsageError
@@ -41,7 +41,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     changes = (add, remove, replace, promote, wait)
     for sub in changes:
         text = "how long to wait before exiting with code 1, which does not cancel the change; default: 60"
-        sub.add_argument("--wait", metavar="SECONDS", type=float, default=60.0, help=text)
+        sub.add_argument("--wait", metavar="SECONDS", type=duration, default=60.0, help=text)
     for sub in (listing, *changes):
         sub.add_argument("--json", action="store_true", help="print the members as a JSON list")
 

@@ -18,7 +18,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from coordlib.cli.ids import time_ms
-from coordlib.cli.options import add_setting_options
+from coordlib.cli.options import add_setting_options, duration
 from coordlib.cli.output import format_time, show
 from coordlib.cli.settings import member_arguments
 from coordlib.config.model import ClientSettings, Tuning, check_name, check_secrets, milliseconds
@@ -52,7 +52,7 @@ def add_member_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--timeout",
         metavar="SECONDS",
-        type=float,
+        type=duration,
         default=3.0,
         help="how long to wait for other members; default: 3",
     )

@@ -6,6 +6,7 @@ import argparse
 from collections.abc import Callable
 from typing import Final
 
+from coordlib.config.durations import parse_seconds
 from coordlib.config.table import FLAG, SETTINGS, option_of
 
 __all__ = [
@@ -15,15 +16,25 @@ __all__ = [
     "add_list_options",
     "add_restore_options",
     "add_setting_options",
+    "duration",
 ]
 
 ENVIRONMENT_HELP: Final = (
     "Settings that are not given as options or in --config are read from the environment: "
     "COORDLIB_CLUSTER, COORDLIB_MEMBERS, COORDLIB_SECRET or COORDLIB_SECRET_FILE, COORDLIB_DATA_DIR, and "
-    "so on. The secret cannot be an argument, because other users of the machine can read the command line."
+    "so on. The secret cannot be an argument, because other users of the machine can read the command line. "
+    "SECONDS is a number, or a duration like 500ms or 5m."
 )
 
 _COUNT_LIMIT: Final = 1 << 62  # keeps `-n`, and the count of one more row, within a signed 64-bit integer
+
+
+def duration(text: str) -> float:
+    """Parse the value of an option that takes SECONDS. Pass this as its `type`."""
+    try:
+        return parse_seconds(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(error) from None
 
 
 def add_actions(parser: argparse.ArgumentParser) -> Callable[..., argparse.ArgumentParser]:
@@ -60,7 +71,7 @@ def add_setting_options(parser: argparse.ArgumentParser, *names: str) -> None:
 
 def add_connection_options(parser: argparse.ArgumentParser) -> None:
     add_setting_options(parser, "endpoints", "cluster", "secret_file")
-    parser.add_argument("--timeout", metavar="SECONDS", type=float, default=3.0, help="default: 3")
+    parser.add_argument("--timeout", metavar="SECONDS", type=duration, default=3.0, help="default: 3")
 
 
 def add_list_options(parser: argparse.ArgumentParser) -> None:

@@ -18,12 +18,23 @@ from coordlib.wire.keys import generate_secret
 
 FilePath = str | os.PathLike[str]
 
-# Syntax that a shell would have expanded or removed, by its description in the error message. Quotes and ~ are also
-# found in the middle of a path, in case the application has put a directory in front.
-_SHELL_SYNTAX: Final = {
-    "literal quotes": re.compile(r"""^["']|"$|/(["']).*\1(/|$)"""),  # 'data' or /app/data" or /app/'data'/raft
-    "an unexpanded ~": re.compile(r"^~|/~(/|$)"),  # ~/data or /app/~/data
-    "an unexpanded variable": re.compile(r"^\$"),  # $HOME/data
+# Characters of no width, such as a byte order mark or a mark of the writing direction, which come with pasted text.
+_INVISIBLE: Final = r"[\xad\u200b-\u200f\u202a-\u202e\u2060-\u2069\ufeff]"
+
+# What turns a path into that of another directory unnoticed, by its description in the error message. Most of these are
+# also found in the middle of a path, in case the application has put a directory before or after the setting.
+_MISTAKES: Final = {
+    "must be a path, but is empty": r"\A\Z",
+    "has literal quotes": r"""^["'\u2018\u201c]|"$|/(["']).*\1(/|$)""",  # 'data' or /app/data" or /app/'data'/raft
+    "has an unexpanded ~": r"^~|/~(/|$)",  # ~/data or /app/~/data
+    "has an unexpanded variable": r"^\$",  # $HOME/data
+    "has a comment": r"(^|\s)[#;](?!\d[^/]*/)",  # but not /srv/disk #2/data
+    "has a carriage return": r"\r",
+    "has a line break": r"\n",
+    "has a tab": r"\t",
+    "has a trailing space": r"\s$|[^/]\s/",  # of any kind, such as a no-break space
+    "has a leading space": r"(^|/)\s",
+    "has an invisible character": rf"[\x00-\x1f\x7f]|(^|/){_INVISIBLE}|{_INVISIBLE}(/|$)",
 }
 
 # The .gitignore of a `local_dir`. It lists coordlib's own files instead of `*`, in case the directory also contains
@@ -31,27 +42,44 @@ _SHELL_SYNTAX: Final = {
 _GITIGNORE: Final = "# Created by coordlib.\n/.gitignore\n/data/\n/endpoint*\n/secret\n"
 
 
+class CheckedPath(str):
+    """A path that was made absolute after `check_data_path`. The directories in front of it may have any names."""
+
+    __slots__ = ()
+
+
 def check_data_path(directory: FilePath, setting: str, base: str = "") -> None:
     """
-    Refuse a directory that was written for a shell but has not passed through one, as with `docker run --env-file`.
+    Refuse a directory that is probably not the one that was meant, in which a member would start without its data.
+
+    Such paths come from files that no shell has read, as with `docker run --env-file`. They are not corrected, because
+    that would abandon any data that is already stored under the mistaken name.
 
     Args:
         setting: The name of the setting, for the error message.
         base: The directory against which a relative path is resolved, if that is not the working directory.
 
     Raises:
-        ConfigError: The path has literal quotes, or an unexpanded `~` or variable.
+        ConfigError: The path has one of the `_MISTAKES`.
     """
+    if isinstance(directory, CheckedPath):
+        return
     text = os.fsdecode(directory)
-    for mistake, pattern in _SHELL_SYNTAX.items():
-        if pattern.search(text.strip()):
+    for mistake, pattern in _MISTAKES.items():
+        if re.search(pattern, text):
             used = os.path.join(base, text)
             elsewhere = "" if os.path.isabs(used) else ", or under the working directory of an earlier run"
             raise ConfigError(
-                f"{setting} has {mistake}: {text}. Give a plain absolute path. Any data that was stored with this "
-                f"setting is in {os.path.abspath(used)}{elsewhere}. Stop the processes that use it, and move it to the "
-                "new path before you start them again"
+                f"{setting} {mistake}: {_visible(text)}. Give a plain absolute path. Any data that was stored with "
+                f"this setting is in {_visible(os.path.abspath(used))}{elsewhere}. Stop the processes that use it, and "
+                "move it to the new path before you start them again. If the new path has data too, move that aside "
+                "first, because the two cannot be merged"
             )
+
+
+def _visible(path: str) -> str:
+    """Return `path` for a message, in quotes and with escapes if the reader could not see all of it otherwise."""
+    return path if path and path.isprintable() and " " not in path else repr(path)
 
 
 def prepare_local_dir(directory: str) -> dict[str, Any]:
@@ -85,5 +113,5 @@ def prepare_local_dir(directory: str) -> dict[str, Any]:
         "node": "local",
         "members": {"local": f"ipc://{directory}/endpoint"},
         "secret_file": secret_file,
-        "data_dir": f"{directory}/data",
+        "data_dir": CheckedPath(f"{directory}/data"),
     }

@@ -48,11 +48,12 @@ class EtcdAddress:
         Raises:
             ConfigError: The URL is malformed. The message does not quote it, because it may contain a password.
         """
-        match = re.fullmatch(_ETCD_URL, url) if isinstance(url, str) else None
+        match = re.fullmatch(_ETCD_URL, url.strip()) if isinstance(url, str) else None
         if match is None:
             raise ConfigError(
                 "log must look like etcd://10.0.0.1:2379,10.0.0.2:2379 or "
-                "etcds://user:password@host/path?ca_file=ca.pem. In a password, write @ / ? % as %40 %2F %3F %25"
+                "etcds://user:password@host/path?ca_file=ca.pem, without quotes or a comment. "
+                "In a password, write @ / ? % as %40 %2F %3F %25"
             )
         servers = _parse_etcd_servers(match["servers"])
         files = _parse_etcd_files(match["options"] or "")

@@ -28,6 +28,7 @@ T = TypeVar("T")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z")
 # tcp://HOST:PORT, ipc://PATH or memory://NAME
 _ENDPOINT = re.compile(r"(tcp://(\[[0-9A-Fa-f:.]+\]|[^:/\s\[\]]+):(?P<port>\d{1,5})|ipc://.+|memory://.+)\Z")
+_TCP_ADDRESS = re.compile(r"(tcp://)?(?P<address>(\[[0-9a-f:.]+\]|[\w.-]+|\*):\d+)", re.IGNORECASE)
 MEMBERS_MAX = 15
 TRANSACTION_TIMEOUT_MS_MAX = 600_000
 CLIENT_MODE_ADVICE = "If this host should not run a member, set COORDLIB_MODE=client"
@@ -54,10 +55,27 @@ def check_name(value: object, setting: str) -> str:
     return plain_name(value)
 
 
+def plain_choice(value: T) -> T:
+    """Return a text that selects a mode in lower case and without surrounding spaces, and any other value unchanged."""
+    return cast(T, value.strip().lower()) if isinstance(value, str) else value
+
+
+def with_scheme(endpoint: T) -> T:
+    """
+    Turn HOST:PORT into tcp://HOST:PORT, and return any other value unchanged.
+
+    Every endpoint from a user passes through this, so that only the full form is ever stored, sent or compared.
+    """
+    match = _TCP_ADDRESS.fullmatch(endpoint.strip()) if isinstance(endpoint, str) else None
+    return endpoint if match is None else cast(T, f"tcp://{match['address']}")
+
+
 def check_endpoint(value: object, setting: str) -> str:
     match = _ENDPOINT.match(value) if isinstance(value, str) else None
     if match is None or (match["port"] and int(match["port"]) > 65535):
-        raise ConfigError(f"{setting} must look like tcp://10.0.0.1:7400; got {value!r}")
+        raise ConfigError(
+            f"{setting} must look like tcp://10.0.0.1:7400, 10.0.0.1:7400 or [fd00::1]:7400; got {value!r}"
+        )
     return str(value)
 
 

@@ -20,8 +20,8 @@ from collections.abc import Callable, Container, Iterable, Mapping
 from functools import cache
 from typing import Any, Final
 
-from coordlib.config.directories import FilePath, check_data_path, prepare_local_dir
-from coordlib.config.model import CLIENT_MODE_ADVICE, ClientSettings, Timing, check_secrets
+from coordlib.config.directories import CheckedPath, FilePath, check_data_path, prepare_local_dir
+from coordlib.config.model import CLIENT_MODE_ADVICE, ClientSettings, Timing, check_secrets, with_scheme
 from coordlib.config.table import CLIENT, MEMBER, PATH, SETTINGS, convert, option_of, split_list, variable_of
 from coordlib.credentials import redact
 from coordlib.errors import ConfigError
@@ -140,7 +140,7 @@ def make_client_settings(given: Mapping[str, Any], name: str) -> ClientSettings:
         endpoints = split_list(endpoints)
     return ClientSettings(
         cluster=values["cluster"],
-        endpoints=tuple(endpoints),
+        endpoints=tuple(map(with_scheme, endpoints)),
         secrets=check_secrets(values["secret"]),
         transport=values["transport"],
         name=name,
@@ -183,6 +183,10 @@ def _merge_and_expand(
     values = _merge(names, alternatives, arguments, path, environment)
     for name in values.keys() & _DIRECTORIES:
         check_data_path(values[name], f"{name} ({variable_of(name)})")
+    if "members" in values:
+        values["members"] = {name: with_scheme(endpoint) for name, endpoint in values["members"].items()}
+    if "bind" in values:
+        values["bind"] = with_scheme(values["bind"])
     if "local_dir" in values:
         # A stray `local_dir` in production would give each host its own locks, so it cannot be combined with the
         # settings of a real cluster.
@@ -270,12 +274,16 @@ def _read_file(path: str, names: Container[str]) -> dict[str, Any]:
         import tomllib  # only for settings in a file
 
     try:
-        with open(path, "rb") as file:
-            table = tomllib.load(file)
+        with open(path, encoding="utf-8-sig") as file:
+            table = tomllib.loads(file.read())
     except OSError as exc:
         raise ConfigError(f"cannot read {path}: {exc.strerror or exc}") from None
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as exc:
-        raise ConfigError(f"{path} is not valid TOML: {exc}") from None
+    except UnicodeDecodeError as exc:
+        raise ConfigError(f"{path} is not valid TOML: {exc}. Save it as UTF-8") from None
+    except tomllib.TOMLDecodeError as exc:
+        character = exc.doc[exc.pos : exc.pos + 1]  # a no-break space or a curly quote looks right in an editor
+        found = "" if character.isascii() else f". The character there is {character!r}"
+        raise ConfigError(f"{path} is not valid TOML: {exc}{found}") from None
     base = os.path.dirname(os.path.abspath(path))
     values = {}
     for name, value in table.items():
@@ -285,23 +293,29 @@ def _read_file(path: str, names: Container[str]) -> dict[str, Any]:
             values[name] = convert(name, value, f"{path}: {name}")
             if name in _DIRECTORIES:
                 check_data_path(value, f"{path}: {name}", base)
-            if SETTINGS[name].kind is PATH:
+                values[name] = CheckedPath(os.path.join(base, value))
+            elif SETTINGS[name].kind is PATH:
                 values[name] = os.path.join(base, value)
     return values
 
 
+def secret_in(line: str) -> str:
+    """Return the secret in a line of a secret file, or "" if it has none. A comment begins with #."""
+    return line.partition("#")[0].strip()
+
+
 def _read_secrets(path: str) -> list[str]:
-    """Read a secret file, which has one secret per line. Blank lines and lines that begin with # are skipped."""
+    """Read a secret file, which has at most one secret per line."""
     try:
-        with open(path, encoding="utf-8") as file:
-            return [line.strip() for line in file if line.strip() and not line.startswith("#")]
+        with open(path, encoding="utf-8-sig") as file:
+            return [secret for secret in map(secret_in, file) if secret]
     except (OSError, UnicodeDecodeError) as exc:
         if redact(str(path)) != str(path):
             raise ConfigError(
                 f"cannot read secret_file {path}, which looks like a secret instead of a path. Give the path of a "
                 "file that contains the secret, or set COORDLIB_SECRET"
             ) from None
-        advice = ownership.chown_advice(exc, path) if isinstance(exc, OSError) else ""
+        advice = ownership.chown_advice(exc, path) if isinstance(exc, OSError) else ". Save it as UTF-8"
         raise ConfigError(f"cannot read secret_file {path}: {exc}{advice}") from None
 
 

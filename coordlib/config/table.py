@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
+from coordlib.config.durations import parse_seconds
+from coordlib.config.model import plain_choice
 from coordlib.errors import ConfigError
 
 
@@ -29,21 +31,23 @@ def split_list(text: str) -> list[str]:
 
 
 def _parse_flag(text: str) -> bool:
-    if text not in ("0", "1", "true", "false"):
+    word = plain_choice(text)
+    if word not in ("0", "1", "true", "false"):
         raise ValueError(f"got {text!r}")
-    return text in ("1", "true")
+    return word in ("1", "true")
 
 
 def _parse_mode(text: str) -> str:
-    if text not in ("member", "client"):
+    word = plain_choice(text)
+    if word not in ("member", "client"):
         raise ValueError(f"got {text!r}")
-    return text
+    return word
 
 
 def _parse_members(text: str) -> dict[str, str]:
     members: dict[str, str] = {}
     for item in split_list(text):
-        name, equals, endpoint = item.partition("=")
+        name, equals, endpoint = map(str.strip, item.partition("="))
         if not equals or name in members:
             raise ValueError(f"{item!r} needs a name of its own")
         members[name] = endpoint
@@ -54,9 +58,11 @@ TEXT: Final = SettingType("TEXT", str)
 PATH: Final = SettingType("PATH", str)
 FLAG: Final = SettingType("1 or 0", _parse_flag, (bool,))
 MODE: Final = SettingType("member or client", _parse_mode)
+CHOICE: Final = SettingType("TEXT", plain_choice)
 INTEGER: Final = SettingType("INTEGER", int, (int,))
 NUMBER: Final = SettingType("NUMBER", float, (int, float))
-RANGE: Final = SettingType("LOW,HIGH", lambda text: tuple(map(float, split_list(text))), (list,))
+DURATION: Final = SettingType("SECONDS", parse_seconds, (int, float))
+RANGE: Final = SettingType("LOW,HIGH", lambda text: tuple(map(parse_seconds, split_list(text))))
 TEXTS: Final = SettingType("TEXT,...", split_list, (list,))
 MEMBERS: Final = SettingType("NAME=ENDPOINT,...", _parse_members, (dict,))
 
@@ -98,18 +104,18 @@ SETTINGS: Final = {
     "local_dir": Setting(PATH, BOTH, "for development and tests: keep a whole cluster in this directory"),
     "bind": Setting(TEXT, MEMBER, "listen on this address instead of this member's endpoint"),
     "transport": Setting(TEXT, BOTH, "name of the transport", "zmq"),
-    "isolation": Setting(TEXT, MEMBER, "run the member in its own 'process', or on a 'thread'"),
+    "isolation": Setting(CHOICE, MEMBER, "run the member in its own 'process', or on a 'thread'"),
     "shards": Setting(INTEGER, MEMBER, "number of shards, which is permanent and the same on all members", 1),
     "bootstrap": Setting(FLAG, MEMBER, "form a new cluster without waiting for more than a quorum"),
-    "reads": Setting(TEXT, MEMBER, "confirm linearizable reads by 'lease' or by 'quorum'", "lease"),
+    "reads": Setting(CHOICE, MEMBER, "confirm linearizable reads by 'lease' or by 'quorum'", "lease"),
     "priority": Setting(INTEGER, MEMBER, "0 to 100; the healthy member with the highest priority leads", 1),
-    "heartbeat": Setting(NUMBER, BOTH, "seconds between the leader's heartbeats", 0.05),
+    "heartbeat": Setting(DURATION, BOTH, "seconds between the leader's heartbeats", 0.05),
     "election_timeout": Setting(RANGE, BOTH, "seconds without a leader before an election", (0.3, 0.6)),
-    "session_ttl": Setting(NUMBER, BOTH, "seconds until a lost process's locks are released", 10.0),
+    "session_ttl": Setting(DURATION, BOTH, "seconds until a lost process's locks are released", 10.0),
     "drift_bound": Setting(NUMBER, BOTH, "maximum difference between clock rates, as a fraction", 0.01),
-    "request_timeout": Setting(NUMBER, BOTH, "seconds that a call waits for the cluster", 10.0),
-    "start_timeout": Setting(NUMBER, BOTH, "seconds to wait for a leader at start-up; default: one day"),
-    "transaction_timeout": Setting(NUMBER, BOTH, "default number of seconds until a transaction is aborted", 5.0),
+    "request_timeout": Setting(DURATION, BOTH, "seconds that a call waits for the cluster", 10.0),
+    "start_timeout": Setting(DURATION, BOTH, "seconds to wait for a leader at start-up; default: one day"),
+    "transaction_timeout": Setting(DURATION, BOTH, "default number of seconds until a transaction is aborted", 5.0),
 }
 
 
@@ -130,6 +136,8 @@ def convert(name: str, value: object, where: str) -> Any:
             such as an environment variable.
     """
     kind = SETTINGS[name].kind
+    if kind is RANGE and isinstance(value, list):  # each of its items is a number or a text
+        value = ",".join(map(str, value))
     if type(value) in kind.toml_types:
         return value
     if not isinstance(value, str):

@@ -33,6 +33,8 @@ CLIENT_KEY_PREFIX: Final = "coordkey1-"
 EPOCH_ID_SIZE: Final = 4
 
 _CHECKSUM_SIZE: Final = 4
+_QUOTES: Final = "\"'`\u2018\u2019\u201c\u201d"
+_SECRET_AMONG_TEXT: Final = re.compile(r"[^\w-]coord(key)?1-|^coord(key)?1-\S+\s")
 # Claims in their packed form. The role is 1 for a read-only key, and 2 for any other client key.
 _CLAIMS: Final = re.compile(rb"(?P<role>[\x01\x02])(?P<expiry>.{8})(?P<name>[\w.-]{1,63})", re.DOTALL)
 
@@ -353,7 +355,14 @@ class ClusterKeys:
 def _read_keys(secret: str | bytes, cluster: str) -> EpochKeys:
     """Parse a cluster secret or a client key, and derive its keys."""
     text = secret.decode(errors="replace") if isinstance(secret, bytes) else secret
-    text = text.strip()  # a secret read from a file ends in a newline
+    text = text.removeprefix("\ufeff").strip()  # a secret from a file may have a byte order mark and a newline
+    if text != text.strip(_QUOTES):
+        raise ConfigError("secret: is quoted. Remove the quotes, and keep the secret between them")
+    if _SECRET_AMONG_TEXT.search(text):
+        raise ConfigError(
+            "secret: has other text before or after it, such as a name or a comment. Give only the secret itself, or "
+            "several secrets as a list, which a variable separates with commas"
+        )
     if text.startswith(CLIENT_KEY_PREFIX):
         return _read_client_key(_from_base64(text.removeprefix(CLIENT_KEY_PREFIX)), cluster)
     if not text.startswith(SECRET_PREFIX):

@@ -33,6 +33,17 @@ def test_cluster_objects_with_the_same_directory_share_a_cluster_that_outlives_t
         assert worker.map("m")["k"] == 1
 
 
+@pytest.mark.parametrize("shards", [1, pytest.param(2, marks=pytest.mark.slow)])
+def test_a_client_keeps_its_name(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, shards: int) -> None:
+    monkeypatch.setenv("COORDLIB_LOCAL_DIR", str(tmp_path))
+    monkeypatch.setenv("COORDLIB_ISOLATION", "thread")
+    monkeypatch.setenv("COORDLIB_SHARDS", str(shards))
+    with coordlib.connect(name="worker-7") as client:
+        for name in "abcd":
+            with client.lock(name):
+                assert [holder.owner for holder in client.lock(name).contenders()] == ["worker-7"]
+
+
 @pytest.mark.slow
 def test_a_short_script_gets_the_lock_of_a_holder_that_has_died_with_its_member(tmp_path: Path) -> None:
     settings = {"COORDLIB_LOCAL_DIR": str(tmp_path), "COORDLIB_ISOLATION": "thread", "COORDLIB_SESSION_TTL": "2"}

@@ -8,7 +8,7 @@ from coordlib.api.admin.member_lists import (
     MemberInfo,
     names_of,
 )
-from coordlib.config.model import check_endpoint, check_name
+from coordlib.config.model import check_endpoint, check_name, with_scheme
 from coordlib.errors import ConditionFailed, UsageError
 from coordlib.machine.members import VOTER
 from coordlib.sharding import endpoint_of
@@ -25,7 +25,7 @@ def check_arguments(add: Mapping[str, str], remove: Collection[str]) -> list[str
     if len(set(names)) < len(names):
         raise UsageError("a member is named twice: use `replace` to give a name to a new disk")
     for name, endpoint in add.items():
-        check_endpoint(endpoint, f"the endpoint of {name!r}")
+        check_endpoint(with_scheme(endpoint), f"the endpoint of {name!r}")
     return names
 
 

@@ -21,7 +21,7 @@ from coordlib.api.admin.member_lists import (
 )
 from coordlib.api.base import Node, ask_gen, deadline_of
 from coordlib.api.routing import ask_each_gen, count_gen
-from coordlib.config.model import check_endpoint, check_name
+from coordlib.config.model import check_endpoint, check_name, with_scheme
 from coordlib.errors import CommitTimeout, DefiniteError, IndeterminateError, MemberRemoved
 from coordlib.machine.members import LEARNER, LEAVING, REPLACED, VOTER, MemberRegistry
 from coordlib.operations.request import OpGen, Pause
@@ -59,6 +59,7 @@ class _MembersBase:
         if add is None:
             add = {}
         names = check_arguments(add, remove)
+        add = {name: with_scheme(endpoint) for name, endpoint in add.items()}
         deadline_ms = deadline_of(self._node, timeout)
         shard_lists = yield from self._shard_lists_gen()
         members = merge_shard_lists(shard_lists)
@@ -88,7 +89,7 @@ class _MembersBase:
 
     def _replace_gen(self, name: str, endpoint: str | None, timeout: float | None) -> OpGen[None]:
         check_name(name, "a member's name")
-        new_endpoint = None if endpoint is None else check_endpoint(endpoint, f"the endpoint of {name!r}")
+        new_endpoint = None if endpoint is None else check_endpoint(with_scheme(endpoint), f"the endpoint of {name!r}")
         deadline_ms = deadline_of(self._node, timeout)
         before = yield from self._list_gen()
         shard_count = yield from count_gen(self._node)

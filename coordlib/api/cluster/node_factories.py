@@ -78,6 +78,7 @@ def member_node(
     isolation: Isolation | None,
     name: str,
     journal_directory: str | None,
+    client_name: str = "",
 ) -> ClusterNode:
     """
     Create the node for one shard of a cluster object that has a member.
@@ -87,6 +88,7 @@ def member_node(
     Args:
         member_settings: The settings of the whole member, from which each shard derives its own port and directory.
         name, journal_directory: See `ClusterNode`.
+        client_name: The name of this process in the cluster. By default, it is the member's name and the process id.
     """
     if member_settings.has_log_in_etcd and shard_count > 1:
         raise ConfigError("a member with its log in etcd has no shards: remove that setting")
@@ -106,7 +108,7 @@ def member_node(
         has_run = last_supervisor is not None and last_supervisor.has_run
         supervisor = make_supervisor(current, has_run=has_run, is_inherited=is_inherited)
         last_supervisor = supervisor
-        client = current.for_client(f"{settings.node or system.host_name()}.{os.getpid()}")
+        client = current.for_client(client_name or f"{settings.node or system.host_name()}.{os.getpid()}")
         return ClientDriver(client, supervisor=supervisor, known=known)
 
     def make_shard(index: int, count: int) -> ClusterNode:
@@ -117,6 +119,7 @@ def member_node(
             isolation=isolation,
             name=name,
             journal_directory=NO_JOURNAL_DIRECTORY,
+            client_name=client_name,
         )
 
     is_root = shard_index == 0

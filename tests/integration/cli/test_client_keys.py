@@ -202,7 +202,7 @@ def test_a_connected_client_is_told_that_its_key_has_expired(solo: Members, cli:
                 client.counter("c").add()
 
 
-@pytest.mark.parametrize("when", ["soon", "0d", "2020-01-01T00:00Z", "2999-01-01", "99999999999d", ""])
+@pytest.mark.parametrize("when", ["soon", "90", "6M", "0d", "2020-01-01T00:00Z", "2999-01-01", "99999999999d", ""])
 def test_an_unusable_expiry_is_refused(cli: CommandLine, when: str) -> None:
     cli.set(cluster="shop", secret=cli("keys new"))
     assert "--expires" in cli.refusal(f"keys client visitor --expires '{when}'")

@@ -66,6 +66,17 @@ def test_each_step_waits_for_all_members_and_clients(solo: Members, tmp_path: Pa
         coordlib.connect(secret=old, start_timeout=0.5).start()
 
 
+def test_a_rotation_keeps_the_comments_of_a_file_from_another_editor(
+    solo: Members, tmp_path: Path, cli: CommandLine
+) -> None:
+    cli.use(solo)
+    file = tmp_path / "secret"
+    file.write_text(f"# shop\r\n  # production\r\n{solo.secret} # first\r\n", encoding="utf-8-sig")
+    cli(f"keys rotate --secret-file {file}")
+    *comments, _new, old = file.read_text().splitlines()
+    assert (comments, old) == (["# shop", "  # production"], f"{solo.secret} # first")
+
+
 def test_a_member_with_unknown_secrets_stops_a_rotation() -> None:
     status = {"term": 1, "leader": "a", "members": {name: {"endpoint": ""} for name in "abc"}}
     unreported, silent = _member_obstacles(

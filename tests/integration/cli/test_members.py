@@ -55,6 +55,14 @@ def test_the_advice_names_the_new_address_and_a_member_that_other_hosts_cannot_r
     assert f"Other hosts cannot reach solo at {solo.endpoints['solo']}." in out
 
 
+def test_an_endpoint_without_a_scheme_is_stored_and_compared_as_tcp(solo: Members, cli: CommandLine) -> None:
+    cli.use(solo)
+    assert "would both listen" in cli.refusal(f"members add b={solo.endpoints['solo'].removeprefix('tcp://')}")
+    for action in ("add", "replace"):
+        endpoint = free_endpoint()
+        assert f"Start b at {endpoint}." in cli(f"members {action} b={endpoint.removeprefix('tcp://')} --wait 0s")
+
+
 def test_the_async_api_changes_the_members(solo: Members) -> None:
 
     async def change() -> list[coordlib.types.MemberInfo]:

@@ -72,6 +72,17 @@ def test_serve_has_an_option_for_every_member_setting_except_the_secret(capsys: 
         ("election_timeout", "1,2", '"1, 2"', (1.0, 2.0)),
         ("members", f"a={OTHER_ENDPOINT}", f'{{a = "{OTHER_ENDPOINT}"}}', {"a": OTHER_ENDPOINT}),
         ("bootstrap", "true", "true", True),
+        ("bootstrap", "TRUE\r", '"True"', True),
+        ("reads", "Quorum", '"QUORUM"', "quorum"),
+        ("isolation", "Thread ", '"THREAD"', "thread"),
+        ("heartbeat", "50ms", '"50 MS"', 0.05),
+        ("session_ttl", "1m30s", '"1.5min"', 90),
+        ("request_timeout", "10s\r", '"10"', 10),
+        ("start_timeout", "1d", '"24 hours"', 86_400),
+        ("transaction_timeout", ".5s", '"500ms"', 0.5),
+        ("election_timeout", "300ms,1", '["300ms", 1]', (0.3, 1.0)),
+        ("members", "a = 127.0.0.1:7500", '{a = "127.0.0.1:7500"}', {"a": OTHER_ENDPOINT}),
+        ("bind", "[::]:7400\r", '"TCP://[::]:7400"', "tcp://[::]:7400"),
     ],
 )
 def test_a_setting_means_the_same_in_each_source(
@@ -85,6 +96,91 @@ def test_a_setting_means_the_same_in_each_source(
     assert value == (read(option_of(name)) if value is True else read(option_of(name), text))
     environment[f"COORDLIB_{name.upper()}"] = text
     assert value == read()
+
+
+@pytest.mark.parametrize("text", ["s", "10x", "6M", "1,5s", "1m30", "-1s", "10s # note", '"10s"'])
+def test_a_malformed_duration_is_refused(text: str, environment: dict[str, str]) -> None:
+    environment["COORDLIB_SESSION_TTL"] = text
+    with pytest.raises(coordlib.ConfigError, match=f"COORDLIB_SESSION_TTL .*{re.escape(repr(text))}.* 500ms"):
+        coordlib.Cluster.from_env()
+
+
+@pytest.mark.parametrize(
+    ("line", "name"),
+    [
+        ("status --timeout", "timeout"),
+        ("repair --timeout", "timeout"),
+        ("members wait --wait", "wait"),
+        ("maps put m k 1 --ttl", "ttl"),
+        ("locks run job --timeout", "wait"),
+        ("locks run job --kill-after", "kill_after"),
+    ],
+)
+def test_an_option_takes_seconds_or_a_duration(line: str, name: str, capsys: pytest.CaptureFixture[str]) -> None:
+    for text in ("120", "2m"):
+        assert getattr(_parser().parse_args([*line.split(), text]), name) == 120
+    with pytest.raises(SystemExit):
+        _parser().parse_args([*line.split(), "soon"])
+    assert "a duration like" in capsys.readouterr().err
+
+
+def test_the_arguments_of_a_member_may_be_written_as_in_a_variable() -> None:
+    typed: dict[str, Any] = {"bind": "*:7400", "reads": "Quorum", "isolation": "Thread", "bootstrap": "False"}
+    cluster = coordlib.Cluster("shop", node="a", members={"a": "127.0.0.1:7400"}, secret=SECRET, **typed)
+    settings = cluster._member_settings
+    assert (settings.endpoint, settings.bind) == (ENDPOINT, "tcp://*:7400")
+    assert (settings.reads, settings.bootstrap) == ("quorum", False)
+
+
+def test_an_endpoint_is_the_same_with_and_without_its_scheme(connect: Any) -> None:
+    assert connect("127.0.0.1:7400, [::1]:7400").endpoints == (ENDPOINT, "tcp://[::1]:7400")
+    assert connect(["db_1.internal:7400"]).endpoints == ("tcp://db_1.internal:7400",)
+    with pytest.raises(coordlib.ConfigError, match="have the same endpoint"):
+        coordlib.Cluster("shop", node="a", members={"a": ENDPOINT, "b": "127.0.0.1:7400"}, secret=SECRET)
+
+
+@pytest.mark.parametrize("endpoint", ["host", "::1:7400", "host:70000", "a=host:7400", "http://host:7400", ":7400"])
+def test_a_malformed_endpoint_is_refused(endpoint: str) -> None:
+    with pytest.raises(coordlib.ConfigError, match="must look like tcp://"):
+        coordlib.connect(endpoint)
+
+
+def test_files_may_have_a_byte_order_mark_and_windows_line_ends(connect: Any, tmp_path: Path) -> None:
+    (tmp_path / "secret").write_bytes(f"\ufeff{OTHER_SECRET} # new\r\n\r\n  # old\r\n{SECRET}\r\n".encode())
+    (tmp_path / "a.toml").write_bytes('\ufeffmode = "Client"\r\nsecret_file = "secret"\r\n'.encode())
+    assert coordlib.Cluster.from_file(tmp_path / "a.toml") == connect(secret=[OTHER_SECRET, SECRET])
+
+
+def test_an_invisible_character_that_breaks_a_file_is_named(tmp_path: Path) -> None:
+    (tmp_path / "a.toml").write_text('cluster =\xa0"shop"', encoding="utf-8")
+    with pytest.raises(coordlib.ConfigError, match=r"line 1, column 10.*xa0"):
+        coordlib.Cluster.from_file(tmp_path / "a.toml")
+
+
+def test_a_file_in_another_encoding_is_refused(environment: dict[str, str], tmp_path: Path) -> None:
+    path = tmp_path / "a"
+    path.write_text("# nothing", encoding="utf-16")
+    with pytest.raises(coordlib.ConfigError, match="Save it as UTF-8"):
+        coordlib.Cluster.from_file(path)
+    with pytest.raises(coordlib.ConfigError, match="Save it as UTF-8"):
+        coordlib.Cluster.from_env(environment | {"COORDLIB_SECRET": "", "COORDLIB_SECRET_FILE": str(path)})
+
+
+@pytest.mark.parametrize(
+    ("form", "cause"),
+    [
+        ('"{}"\r', "is quoted"),
+        ("'{}'", "is quoted"),
+        ("\u201c{}\u201d", "is quoted"),
+        ("{} # production", "has other text"),
+        ('"{}" # production', "is quoted"),
+        ("COORDLIB_SECRET={}", "has other text"),
+    ],
+)
+def test_a_good_secret_among_other_characters_is_not_called_guessable(form: str, cause: str) -> None:
+    with pytest.raises(coordlib.ConfigError, match=cause) as caught:
+        coordlib.connect(secret=form.format(SECRET))
+    assert SECRET not in str(caught.value)
 
 
 def test_options_win_over_the_file_and_the_file_over_the_environment(
@@ -218,13 +314,26 @@ def test_an_unreadable_secret_file_is_reported(
 
 
 @pytest.mark.parametrize(
-    "directory", ['"/data"', "'/data'", '"/data"/a', '/app/"data"', "~", "~/data", "~bob/data", "/app/~/a", "$HOME/a"]
+    ("directory", "mistake"),
+    [
+        *((directory, "quotes") for directory in ('"/data"', "'/data'", '"/data"/a', '/app/"data"', "\u201ca\u201d")),
+        *((directory, "~") for directory in ("~", "~/data", "~bob/data", "/app/~/a")),
+        ("$HOME/a", "variable"),
+        *((directory, "comment") for directory in ("/a  # see /b", "/a\t#b", "/a #2", "/a ; b", "# none")),
+        *((directory, "carriage return") for directory in ("/data\r", "/data\r/raft", "\r")),
+        *((directory, "trailing space") for directory in ("/data ", "/data\xa0", "/data /raft", "/data/ ", " ")),
+        *((directory, "leading space") for directory in (" /data", "/app/\u3000data")),
+        *((directory, "invisible") for directory in ("\ufeff/data", "/data\u200b", "/da\x1bta")),
+        ("/data\n", "line break"),
+        ("/data\t", "tab"),
+    ],
 )
-def test_a_directory_with_shell_syntax_is_refused_with_the_location_of_its_data(
-    directory: str, environment: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_a_directory_with_stray_characters_is_refused_with_the_location_of_its_data(
+    directory: str, mistake: str, environment: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refused(base: Path = tmp_path) -> Any:
-        return pytest.raises(coordlib.ConfigError, match=re.escape(f"is in {base / directory}"))
+        place = repr(str(base / directory))[1:-1]  # with escapes
+        return pytest.raises(coordlib.ConfigError, match=f"has [^:]*{mistake}.* is in '?{re.escape(place)}")
 
     monkeypatch.chdir(tmp_path)
     with refused():
@@ -246,7 +355,36 @@ def test_a_directory_with_shell_syntax_is_refused_with_the_location_of_its_data(
         coordlib.Cluster.from_file(file)
 
 
-@pytest.mark.parametrize("directory", ["/home/o'brien/data", "/srv/users'", "/srv/1.0~rc1/~old", "/srv/my data$"])
+@pytest.mark.parametrize("name", ["data_dir", "local_dir"])
+def test_an_empty_directory_is_refused_unless_it_is_a_variable(
+    name: str, environment: dict[str, str], tmp_path: Path
+) -> None:
+    (tmp_path / "a.toml").write_text(f'{name} = ""')
+    with pytest.raises(
+        coordlib.ConfigError, match=f"{name} must be a path, but is empty.* is in {re.escape(str(tmp_path))}"
+    ):
+        coordlib.Cluster.from_file(tmp_path / "a.toml")
+    with pytest.raises(coordlib.ConfigError, match="is empty"):
+        member_arguments(_parser("serve").parse_args(["serve", option_of(name), ""]))
+    environment[f"COORDLIB_{name.upper()}"] = ""
+    assert coordlib.Cluster.from_env()._member_settings.data_dir is None
+
+
+def test_a_relative_directory_may_be_below_a_directory_of_any_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    project = tmp_path / "team #ops "
+    project.mkdir()
+    monkeypatch.chdir(project)
+    Path("a.toml").write_text('data_dir = "data"')
+    assert coordlib.Cluster.from_file("a.toml")._member_settings.data_dir == f"{project}/data"
+    assert coordlib.Cluster.from_env({"COORDLIB_LOCAL_DIR": "a"})._member_settings.data_dir == f"{project}/a/data"
+
+
+@pytest.mark.parametrize(
+    "directory",
+    ["/home/o'brien/data", "/srv/users'", "/srv/1.0~rc1/~old", "/srv/my data$", "/srv/c#", "/disk #2/a", "/a\u3000b"],
+)
 def test_a_directory_may_have_punctuation_in_its_name(
     directory: str, environment: dict[str, str], caplog: pytest.LogCaptureFixture
 ) -> None:
