@@ -9,10 +9,10 @@ from typing import Any
 from coordlib.api.base import ABSENT
 from coordlib.api.maps.map import Map
 from coordlib.cli.client import Client
-from coordlib.cli.options import add_actions, add_list_options
+from coordlib.cli.map_keys import KEY_TYPES, find_key, format_key, items_with_prefix, parse_key
+from coordlib.cli.options import add_actions, add_list_options, duration
 from coordlib.cli.output import show, show_error
 from coordlib.cli.values import parse_json, print_rows, read_argument, to_json
-from coordlib.errors import UsageError
 from coordlib.machine.map_replies import MapRow
 from coordlib.machine.maps import Maps
 
@@ -31,10 +31,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     for sub in (get, put, delete):
         sub.add_argument("map", metavar="MAP")
         sub.add_argument("key", metavar="KEY")
-        sub.add_argument("--key-type", choices=("str", "int", "hex"), default="str", help="default: str")
+        sub.add_argument(
+            "--key-type",
+            type=str.lower,
+            choices=KEY_TYPES.values(),
+            help="default: that of the keys in the map, or else str",
+        )
     put.add_argument("value", metavar="VALUE", help="JSON, or - to read it from standard input")
     put.add_argument("--text", action="store_true", help="treat the value as plain text, not JSON")
-    put.add_argument("--ttl", metavar="SECONDS", type=float, help="delete the key after this time")
+    put.add_argument("--ttl", metavar="SECONDS", type=duration, help="delete the key after this time")
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -45,12 +50,15 @@ def run(arguments: argparse.Namespace) -> int:
             return 0
         map_: Map[Any, Any] = client.cluster.map(arguments.map)
         if arguments.action == "list":
-            # Fetch one extra item, from which `print_rows` can tell that there are more.
-            items = map_.items(prefix=arguments.prefix, limit=arguments.count + 1)
-            rows = ({"key": key, "value": value} for key, value in items)
+            limit = arguments.count + 1  # from the extra item, `print_rows` can tell that there are more
+            items = items_with_prefix(map_, arguments.prefix, limit) if arguments.prefix else map_.items(limit=limit)
+            rows = ({"key": key if arguments.json else format_key(key), "value": value} for key, value in items)
             print_rows(arguments, rows, empty="no keys")
             return 0
-        key = _parse_key(arguments.key, arguments.key_type)
+        if arguments.key_type is None:
+            key = find_key(map_, arguments.key, may_create=arguments.action == "put")
+        else:
+            key = parse_key(arguments.key, arguments.key_type)
         if arguments.action == "put":
             text = read_argument(arguments.value)
             value = text if arguments.text else parse_json(text, "For plain text, add --text")
@@ -76,14 +84,3 @@ def _map_rows(client: Client, prefix: str) -> Iterator[dict[str, Any]]:
         name = row.name.decode("utf-8", "backslashreplace")
         if name.startswith(prefix):
             yield {"map": name, "keys": row.key_count, "bytes": row.size_bytes, "revision": row.revision}
-
-
-def _parse_key(text: str, key_type: str) -> str | int | bytes:
-    try:
-        if key_type == "int":
-            return int(text)
-        if key_type == "hex":
-            return bytes.fromhex(text)
-    except ValueError:
-        raise UsageError(f"the key {text!r} does not fit --key-type {key_type}") from None
-    return text

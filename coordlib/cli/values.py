@@ -18,7 +18,12 @@ __all__ = ["parse_json", "print_rows", "read_argument", "to_json"]
 
 def read_argument(text: str) -> str:
     """Return `text`, or all of standard input if it is "-"."""
-    return sys.stdin.read() if text == "-" else text
+    if text != "-":
+        return text
+    try:
+        return sys.stdin.buffer.read().decode("utf-8-sig")
+    except UnicodeDecodeError as error:
+        raise UsageError(f"standard input is not UTF-8 ({error}). Nothing was written") from None
 
 
 def parse_json(text: str, advice: str) -> Any:

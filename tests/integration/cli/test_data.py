@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import io
 import json
+import shlex
 from datetime import date
 from types import SimpleNamespace
 
@@ -31,6 +33,62 @@ def test_the_map_command_and_the_application_see_the_same_values(cluster: Cluste
     cli("maps delete rates eur")
     cli("maps get rates eur", 1)
     assert "no key 'eur'" in cli.errors
+
+
+@pytest.mark.parametrize(
+    "key", [42, -7, "42", "007", "0xff", '"a"', "'a'", "'", "a\nb", " a", "", b"\xff", b"B", b""], ids=repr
+)
+def test_a_key_can_be_used_as_it_is_listed(key: int | str | bytes, cluster: Cluster, cli: CommandLine) -> None:
+    flags = cluster.map("flags")
+    for options in ("", "--json"):
+        flags[key] = 1
+        listing = cli(f"maps list flags {options}")
+        shown = json.loads(listing)[0]["key"] if options else listing.splitlines()[1].removesuffix("1").rstrip()
+        word = shlex.quote(str(shown))
+        cli(f"maps put flags {word} 2")
+        assert flags.snapshot() == {key: 2}
+        assert cli(f"maps get flags {word}") == "2"
+        cli(f"maps delete flags {word}")
+        assert flags.snapshot() == {}
+
+
+def test_a_new_key_gets_the_type_of_the_other_keys(cluster: Cluster, cli: CommandLine) -> None:
+    for name, old, new in (("int", 7, 42), ("str", "a", "42"), ("bytes", b"a", b"B")):
+        cluster.map(name)[old] = 1
+        cli(f"maps put {name} 42 2")
+        assert cluster.map(name).snapshot() == {old: 1, new: 2}
+    assert "--key-type" in cli.refusal("maps put int 042 3")
+    cli("maps put empty 42 2")
+    assert "--key-type int" in cli.errors
+    assert cluster.map("empty").snapshot() == {"42": 2}
+
+
+def test_a_key_with_two_meanings_needs_its_type(cluster: Cluster, cli: CommandLine) -> None:
+    both = cluster.map("both")
+    both[42] = 1
+    both["42"] = 2
+    assert cli("maps list both").split() == ["key", "value", "42", "1", "'42'", "2"]
+    for line in ("get both 42", "put both 42 3", "delete both 42", "put both 43 3"):
+        assert "--key-type int" in cli.refusal(f"maps {line}")
+    assert both.snapshot() == {42: 1, "42": 2}
+    cli("maps delete both 42 --key-type STR")
+    assert cli("maps get both 42") == "1"
+
+
+def test_a_prefix_selects_keys_of_every_type(cluster: Cluster, cli: CommandLine) -> None:
+    for key in (4, 14, 42, b"\x14", b"\x42", "14", "4a"):
+        cluster.map("m")[key] = 0
+    assert cli("maps list m --prefix 4").split()[2::2] == ["4", "42", "0x42", "4a"]
+
+
+def test_standard_input_is_utf_8_with_an_optional_byte_order_mark(
+    cluster: Cluster, cli: CommandLine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO('"é"\r\n'.encode("utf-8-sig"))))
+    cli("maps put m k -")
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO('"è"'.encode("latin-1"))))
+    assert "not UTF-8" in cli.refusal("maps put m k -")
+    assert cluster.map("m")["k"] == "é"
 
 
 def test_bad_values_are_explained(cluster: Cluster, cli: CommandLine) -> None:
