@@ -269,7 +269,9 @@ def iterate_batches(data: bytes) -> Iterator[RecordBatch]:
         (checksum,) = _CHECKSUM.unpack_from(data, position + _BATCH_HEADER.size)
         body_start = position + BATCH_HEADER_SIZE
         end = body_start + body_size
-        if magic != _BATCH_MAGIC or crc32(memoryview(data)[body_start:end], previous) != body_checksum:
+        if magic != _BATCH_MAGIC or end > len(data):
+            return
+        if crc32(memoryview(data)[body_start:end], previous) != body_checksum:
             return
         yield RecordBatch(position, end, sequence, checksum)
         position = end

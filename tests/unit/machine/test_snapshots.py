@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import random
+import tracemalloc
 
 import pytest
 
@@ -266,3 +268,24 @@ def test_sources_and_sinks_cannot_be_reused() -> None:
         sink.finish()
     with pytest.raises(LocalProtocolError):
         sink.feed(b"")
+
+
+def test_a_cleared_state_is_freed_without_the_garbage_collector() -> None:
+    gc.disable()
+    tracemalloc.start()
+    try:
+        driver = MachineDriver()
+        session = driver.open()
+        for number in range(100):
+            driver.run(session, Maps.put.encode(b"m", b"%d" % (number % 50), bytes(100_000)))
+        machine = driver.machine
+        before_bytes, _ = tracemalloc.get_traced_memory()
+        size_bytes = machine.size_bytes
+        machine.clear()
+        while machine.free_slice():
+            pass
+        after_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+        gc.enable()
+    assert before_bytes - after_bytes > 0.95 * size_bytes > 9_000_000

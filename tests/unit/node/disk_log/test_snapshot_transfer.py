@@ -9,6 +9,7 @@ from typing import Any, cast
 import pytest
 
 from coordlib.config.model import Tuning
+from coordlib.machine.machine import Machine
 from coordlib.machine.snapshots import SnapshotSource
 from coordlib.node.actions import (
     OWN,
@@ -23,13 +24,14 @@ from coordlib.node.actions import (
 from coordlib.node.disk_log.replicated_log import ReplicatedLog
 from coordlib.node.disk_log.snapshot_receiver import SnapshotReceiver
 from coordlib.node.disk_log.snapshot_senders import LOST_CHUNK_MS, SILENCE_MS_MAX, SnapshotSenders
-from coordlib.raft.messages import Configuration, SnapshotMeta, SnapshotStatus
+from coordlib.raft.messages import Configuration, Heartbeat, SnapshotMeta, SnapshotStatus
 from coordlib.raft.rawnode import RawNode
 from coordlib.storage.memory import MemoryEvents
 from coordlib.testing.simulation.member_process import MemberProcess
 from coordlib.testing.simulation.surroundings import NetworkProfile
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import EventsChunk, SnapshotAck, SnapshotChunk
+from tests.support.harnesses.machine import snapshot
 from tests.support.harnesses.node import (
     TIMEOUT_MS,
     all_caught_up,
@@ -305,3 +307,18 @@ def test_events_that_belong_to_another_transfer_are_not_stored(sender: str, inde
     receiver.receive("b", chunk_of(10, 0, b"CLSN"))
     assert receiver.receive_events(sender, EventsChunk(2, index, 1, (b"event",))) == SnapshotAck(2, index, 0, False)
     assert events.next == 1
+
+
+def test_a_stored_snapshot_of_a_deposed_leader_is_installed_in_place_of_an_older_one() -> None:
+    """The storage keeps only the newest snapshot, so the older one could not be loaded."""
+    raft = make_node("a", "abc", term=2)
+    receiver = SnapshotReceiver(raft, Actions(0), MemoryEvents())
+    data = snapshot(Machine())
+    newer = SnapshotMeta(20, 2, Configuration(("a", "b", "c")))
+    assert receiver.receive("b", SnapshotChunk(2, newer, len(data), 0, data)) is None
+    raft.step("c", Heartbeat(3, 0, 0))
+    receiver.stored(newer)
+    assert raft.commit_index == 0
+    ack = receiver.receive("c", SnapshotChunk(3, newer._replace(index=10), 5000, 0, b"CLSN"))
+    assert ack == SnapshotAck(3, 10, 5000, False)
+    assert raft.ready().snapshot == newer

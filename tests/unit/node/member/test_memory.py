@@ -12,6 +12,7 @@ import pytest
 
 from coordlib.errors import QuotaExceeded
 from coordlib.machine.counters import Counters
+from coordlib.machine.machine import Machine
 from coordlib.machine.maps import Maps
 from coordlib.machine.streams import ANY, Streams
 from coordlib.machine.transactions import Transactions
@@ -153,3 +154,12 @@ def test_changing_the_limit_makes_room_without_a_restart(
 def test_members_with_different_limits_do_not_take_each_other_for_older(world: World, small: str) -> None:
     for member in world.up_members:
         assert not any(entry["is_older"] for entry in member.kernel.status(member.clock())["members"].values())
+
+
+def test_the_room_doubles_once_no_member_can_run_0_7(world: World, limits: dict[str, int]) -> None:
+    leader = leader_of(world)
+    set_limit(world, limits, leader.name, 512 * MIB)
+    room = leader.kernel._memory
+    (before,) = room.quotas(Machine()).values()  # no leader has continued the tokens in this state
+    (after,) = room.quotas(leader.machine).values()
+    assert (before[1] // MIB, after[1] // MIB) == (82, 164)
