@@ -101,10 +101,13 @@ class Admin:
         The backup includes every write that completed before this call, and the leader's copy of the eventual maps. An
         existing file is replaced only once the new one is complete and durable. The file is not encrypted, but only its
         owner can read it. Each shard is captured at a different moment, and the returned revision is that of shard 0.
+        The data and metadata of deleted events are overwritten with zeros.
 
         Raises:
             NoQuorum: No leader responded.
             ConditionFailed: The leader changed during each of three attempts.
+            FileExistsError: The existing file is a backup of another cluster, or of this one before it was emptied or
+                restored, or it cannot be read. It was kept, and the new backup was saved as `<path>.<cluster id>`.
             OSError: The file cannot be written.
         """
         return self._node.run(backup_gen(self._node, path), "operating.backup")

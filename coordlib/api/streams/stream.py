@@ -199,7 +199,8 @@ class Stream(_StreamBase):
 
         The stream then matches NO_STREAM. Its versions do not restart, so the next event follows the returned version.
 
-        No data is erased. The events remain on disk and in new backups until `Admin.keep_events` drops them.
+        New backups omit the events' data and metadata. The members' disks keep them until `Admin.keep_events` drops
+        the events.
 
         Raises:
             VersionConflict: The stream is not at the expected version. Nothing was changed.
