@@ -241,7 +241,9 @@ class EtcdConnection:
     async def _watch(self, watch: WatchRange, on_reply: Callable[[EtcdReply], None]) -> Failed:
         """Pass the changes that etcd reports to `on_reply`, until etcd cancels the watch or the connection fails."""
         prefix = self._address.prefix
-        message = pb.Watch(new={"key": prefix + watch.key, "end": prefix + watch.end, "revision": watch.revision})
+        keys = {"key": prefix + watch.key, "end": prefix + watch.end}
+        # Without `fragment`, a watch that has fallen behind receives up to 1,000 records in one message.
+        message = pb.Watch(new={**keys, "revision": watch.revision, "fragment": True})
         async with self._open_stream("Watch/Watch", message, pb.Changes) as stream:
             await stream.send_message(message)
             is_first_reply = True

@@ -37,7 +37,7 @@ _SCHEMA: Final = {
     "TxnReply": "1 Header header, 2 bool is_done, 3 Result* results",
     "Number": "1 int64 value",
     "Lease": "1 Header header, 2 int64 lease, 3 int64 ttl_seconds",
-    "NewWatch": "1 bytes key, 2 bytes end, 3 int64 revision",
+    "NewWatch": "1 bytes key, 2 bytes end, 3 int64 revision, 8 bool fragment",
     "Watch": "1 NewWatch new",
     "Event": "2 Item item",
     "Changes": "1 Header header, 4 bool is_cancelled, 6 string reason, 11 Event* events",

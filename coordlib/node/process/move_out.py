@@ -127,9 +127,8 @@ def _load_machine(etcd: StoredCluster, stored: dict[bytes, bytes]) -> tuple[Mach
     records = Records(etcd.keyring)  # decodes the log's records into entries, which it collects in `committed`
     if STATE in stored:
         sink = machine.begin_restore()
-        loader = SnapshotLoader(sink)
+        loader = SnapshotLoader(sink, events)
         notes = SnapshotNotes(*_read_archive(etcd, STATE, stored, loader.feed))
-        loader.install_events(events)
         sink.finish()
         after_snapshot = Position(notes.record_number, notes.record_tag)
         records.restart(notes.last_index, notes.term, after_snapshot)

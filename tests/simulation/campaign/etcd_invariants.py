@@ -113,6 +113,10 @@ class EtcdInvariants(Invariants):
         if log.is_leader and self.leaders.get(log.term) != name:
             raise Violation("election safety", f"{name} leads term {log.term}, which it has not begun")
         incarnation.term, incarnation.commit = log.term, self.committed_max
+        if process.machine.is_loading:
+            if log.is_leader:
+                raise Violation("one state", f"{name} leads while it loads a snapshot")
+            return
         if incarnation.must_compare:
             incarnation.must_compare = False
             self._compare_state(process)
