@@ -164,8 +164,9 @@ class FrameTransport(Protocol):
     The interface of a transport, which carries opaque frames of bytes between nodes.
 
     A transport is created by calling `factory(settings)`, which must not open any sockets. If the factory has the
-    attribute `needs_keys = False`, the settings contain no keys. The module's docstring describes the rest of the
-    contract.
+    attribute `needs_keys = False`, the settings contain no keys. If the transport has a method `trust_route(route)`,
+    the node calls it for each peer that proves that it may write, so that the transport can allow it more unread input.
+    The module's docstring describes the rest of the contract.
     """
 
     def bind(self, endpoint: str) -> str:

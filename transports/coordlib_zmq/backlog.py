@@ -29,6 +29,10 @@ __all__ = ["BACKLOG_BYTES_MAX", "BacklogGuard"]
 
 BACKLOG_BYTES_MAX: Final = 64 * 1024 * 1024
 
+# The backlog of a trusted peer is divided by this number. The results of service calls are not limited in size, so an
+# ordinary host of a service can be tens of megabytes ahead of a busy member.
+_TRUSTED_DIVISOR: Final = 8
+
 _HARMLESS_BYTES: Final = 64 * 1024  # a connection with no larger a backlog stays open even if the limit is used up
 
 # The interval between checks. It grows with each connection, so that the checks take only a small share of a core.
@@ -61,10 +65,13 @@ class BacklogGuard:
         while not self._stopping.wait(_CHECK_SECONDS + count * _CHECK_SECONDS_PER_CONNECTION):
             connections = self._list_connections()
             count = len(connections)
-            now = monotonic()
-            unused_bytes = BACKLOG_BYTES_MAX - sum(raw.measure_backlog(now) for raw in connections)
-            allowed_bytes = max(unused_bytes, _HARMLESS_BYTES)
-            for raw in connections:
-                if raw.backlog_bytes > allowed_bytes and not raw.has_flooded:
-                    raw.has_flooded = True
-                    raw.cut()
+            _cut_floods(connections, monotonic())
+
+
+def _cut_floods(connections: list[RawConnection], now: float) -> None:
+    backlogs = {raw: raw.measure_backlog(now) // (_TRUSTED_DIVISOR if raw.is_trusted else 1) for raw in connections}
+    allowed_bytes = max(BACKLOG_BYTES_MAX - sum(backlogs.values()), _HARMLESS_BYTES)
+    for raw, backlog_bytes in backlogs.items():
+        if backlog_bytes > allowed_bytes and not raw.has_flooded:
+            raw.has_flooded = True
+            raw.cut()

@@ -42,7 +42,7 @@ class RawConnection:
         handshakes_before: The number of handshakes that the router had completed when it accepted this connection.
             If the number is unchanged when the connection ends, this connection's handshake must have failed.
         delivered_bytes: The total size on the wire of the frames that the transport has read.
-        backlog_bytes: The last result of `measure_backlog`.
+        is_trusted: True if the peer has proved that it may write.
         has_flooded: True once the backlog has been found too large. All further frames are then discarded.
     """
 
@@ -52,12 +52,12 @@ class RawConnection:
         "_received_bytes",
         "_written_off_bytes",
         "address",
-        "backlog_bytes",
         "delivered_bytes",
         "fd",
         "handshakes_before",
         "has_flooded",
         "inode",
+        "is_trusted",
         "route",
     )
 
@@ -68,7 +68,7 @@ class RawConnection:
         self.route = b""
         self.handshakes_before = 0
         self.delivered_bytes = 0
-        self.backlog_bytes = 0
+        self.is_trusted = False
         self.has_flooded = False
         self._is_tcp = is_tcp
         self._measured_at = now
@@ -95,8 +95,7 @@ class RawConnection:
         heartbeat_bytes = int((now - self._measured_at) * _IDLE_BYTES_PER_SECOND)
         self._measured_at = now
         self._written_off_bytes = min(self._written_off_bytes + heartbeat_bytes, unread_bytes)
-        self.backlog_bytes = unread_bytes - self._written_off_bytes
-        return self.backlog_bytes
+        return unread_bytes - self._written_off_bytes
 
     def traffic(self) -> tuple[int, int] | None:
         """Return (bytes acknowledged by the peer, bytes received from the peer), or None if they are unavailable."""

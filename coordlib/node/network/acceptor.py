@@ -19,6 +19,7 @@ from functools import partial
 from typing import Final
 
 from coordlib.errors import ProtocolError
+from coordlib.machine.commands import KeyRole
 from coordlib.node.network.connection import Batch, FaultLog, MemberListener, PeerConnection
 from coordlib.node.network.permissions import screen
 from coordlib.node.network.scheduler import WorkKind
@@ -127,6 +128,9 @@ class Acceptor:
             else:
                 self.drop(oldest.address)
         connections[route] = PeerConnection(route, channel, handler=self._admit, source=route)
+        may_write = channel.claims is None or channel.claims.role != KeyRole.READ_ONLY
+        if may_write and hasattr(self._transport, "trust_route"):
+            self._transport.trust_route(route)
 
     def drop(self, route: bytes, unsent: Batch = ()) -> None:
         """

@@ -498,6 +498,17 @@ def test_a_backlog_of_valid_frames_is_not_a_flood(service: Service) -> None:
 
 
 @NEEDS_BYTE_COUNTERS
+def test_a_trusted_peer_may_have_a_larger_backlog(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coordlib_zmq.backlog.BACKLOG_BYTES_MAX", 4_000_000)
+    service.check_the_good_peer()
+    service.server.transport.trust_route(service.server.routes[0])
+    assert all(service.good.transport.send(service.connection, bytes(60_000)) for _ in range(200))
+    service.good.events += service.good.transport.poll(0.3)
+    pump(service.server, until=lambda: len(service.server.frames) == 201)
+    service.check_the_good_peer()
+
+
+@NEEDS_BYTE_COUNTERS
 @pytest.mark.parametrize("count", [1, 8])
 def test_peers_that_flood_a_stalled_transport_are_disconnected(service: Service, count: int) -> None:
     with contextlib.closing(_open(control_queue_frames_max=4).transport) as transport:

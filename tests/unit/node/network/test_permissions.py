@@ -156,6 +156,17 @@ def test_no_operation_in_a_transaction_needs_a_higher_role_than_the_transaction(
     assert Transactions.decide.role is KeyRole.CLIENT
 
 
+@both_keys
+def test_the_transport_is_told_to_trust_only_a_key_that_may_write(
+    claims: Claims, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    member = connected(claims)
+    trusted: list[bytes] = []
+    monkeypatch.setattr(member.transport, "trust_route", trusted.append, raising=False)
+    member.send()
+    assert trusted == ([ROUTE] if claims is CLIENT else [])
+
+
 def test_a_message_without_a_declaration_is_refused() -> None:
     allowed, denials = screen(CLIENT, [(0, object())])
     assert (allowed, len(denials)) == ([], 1)
