@@ -315,10 +315,14 @@ class TableView(_Leaves[Any]):
         return ((key, value if type(value) is bytes else freeze(value)) for key, value in items)
 
     def chunks(self) -> Iterator[list[bytes]]:
-        """Yield the items in key order, as [key, value, key, value, ...] lists of roughly `CHUNK_BYTES` each."""
+        """
+        Yield the items in key order, as [key, value, key, value, ...] lists of roughly `CHUNK_BYTES` each.
+
+        This uses up the view, so that it does not keep values alive that the table has replaced in the meantime.
+        """
         chunk: list[bytes] = []
         size = 0
-        for key, value in self.items():
+        for key, value in self._pop_items() if self._table.freeze is None else self.items():
             chunk += (key, value)
             size += len(key) + len(value)
             if size >= CHUNK_BYTES:
@@ -327,6 +331,14 @@ class TableView(_Leaves[Any]):
                 size = 0
         if chunk:
             yield chunk
+
+    def _pop_items(self) -> Iterator[tuple[bytes, bytes]]:
+        _, leaves = self._index
+        for number in range(len(leaves)):
+            leaves[number] = leaf = leaves[number].copy()  # the table may share the original
+            for key in sorted(leaf):
+                yield key, leaf.pop(key)
+            leaves[number] = {}
 
     def to_table(self) -> BytesTable:
         """

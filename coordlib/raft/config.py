@@ -41,7 +41,7 @@ class RaftConfig:
     append_entries_max: int = 1024  # per AppendEntries
     probe_size_bytes_max: int = 1 << 16  # per AppendEntries to a follower whose log is not known yet
     inflight_messages_max: int = 64  # the number of AppendEntries that may be unanswered
-    inflight_size_bytes_max: int = 8 << 20  # the total size of the entries in those messages
+    inflight_size_bytes_max: int = 4 << 20  # the total size of the entries in those messages
 
     # Limits on pending work.
     uncommitted_size_bytes_max: int = 32 << 20  # proposals beyond this raise Overloaded

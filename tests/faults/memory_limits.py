@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import random
 import signal
 import subprocess
 import sys
@@ -123,6 +124,20 @@ def _overwrite_in_full_room(cluster: coordlib.Cluster, total_bytes: int, *, valu
     _overwrite(cluster, total_bytes, value_bytes=value_bytes)
 
 
+def _overwrite_all_keys(cluster: coordlib.Cluster, total_bytes: int, *, value_bytes: int) -> None:
+    """Overwrite random keys of a full room, whose old values an open snapshot has to keep."""
+    if not cluster.map("documents-0"):
+        _refill(cluster, total_bytes, value_bytes=value_bytes)
+    maps = [cluster.map(f"documents-{number}") for number in range(WRITERS)]
+    sizes = [(documents, size) for documents in maps if (size := len(documents))]
+
+    def put() -> None:
+        documents, size = random.choice(sizes)
+        documents.put(random.randrange(size), os.urandom(value_bytes))
+
+    _write(put, total_bytes // value_bytes)
+
+
 def _expire(cluster: coordlib.Cluster, total_bytes: int, *, value_bytes: int) -> None:
     pages = cluster.map("pages")
     _write(lambda: pages.put(os.urandom(8), os.urandom(value_bytes), ttl=TTL_SECONDS), total_bytes // value_bytes)
@@ -132,6 +147,7 @@ LOADS: Final[dict[str, Callable[[coordlib.Cluster, int], None]]] = {
     "overwrite-100kB": partial(_overwrite, value_bytes=100_000),
     "overwrite-1MB": partial(_overwrite, value_bytes=1_000_000),
     "overwrite-in-full-room": partial(_overwrite_in_full_room, value_bytes=1_000_000),
+    "overwrite-all-keys": partial(_overwrite_all_keys, value_bytes=200_000),
     "expire-200kB": partial(_expire, value_bytes=200_000),
     "refill-20B": partial(_refill, value_bytes=20),
     "refill-2kB": partial(_refill, value_bytes=2000),

@@ -29,7 +29,6 @@ from coordlib.node.etcd_log.kernel import EtcdKernel
 from coordlib.node.etcd_log.releases import release_warning
 from coordlib.node.etcd_log.requests import EtcdReply
 from coordlib.node.member.driver import ServerDriver
-from coordlib.system.allocator import release_free_memory
 from coordlib.wire.transport import FrameTransport
 
 __all__ = ["EtcdDriver", "own_host"]
@@ -56,7 +55,6 @@ class EtcdDriver(ServerDriver[EtcdKernel]):
         super().__init__(settings.node or _new_name(system.host_name()), settings, also_bind)
         self._address = EtcdAddress.parse(settings.log, settings.cluster)
         self._client: EtcdClient | None = None
-        self._snapshot_index = 0  # the newest snapshot after which memory was released
         self._warned_versions: set[str] = set()  # the versions of etcd that were warned about
         self._replies: deque[tuple[int, EtcdReply]] = deque()  # (request number, reply), added by the client's thread
 
@@ -144,9 +142,6 @@ class EtcdDriver(ServerDriver[EtcdKernel]):
             self._log(events)
         for number, request in kernel.log.take_requests():
             client.send(request, partial(self._replied, number))
-        if kernel.log.snapshot_index != self._snapshot_index:
-            self._snapshot_index = kernel.log.snapshot_index
-            release_free_memory()
 
     def _wire_status(self) -> dict[str, Any]:
         """Return the part of the member's status that only the driver knows: its connections, including to etcd."""
