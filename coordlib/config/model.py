@@ -342,7 +342,7 @@ class Tuning:
 
     # -- replication of the log
 
-    tail_size_bytes: int = 2 << 20
+    tail_size_bytes: int = 1 << 20
     """The memory for the newest entries, which may take up to twice as much. Older ones are read from the disk."""
     append_entries_max: int = 1024
     """The maximum number of entries in one AppendEntries message. The rest go into the next message."""

@@ -47,7 +47,7 @@ class RaftConfig:
     uncommitted_size_bytes_max: int = 32 << 20  # proposals beyond this raise Overloaded
     committed_entries_max: int = 4096  # per call of `RawNode.ready`, so that applying them does not block the caller
     committed_size_bytes_max: int = 2 << 20  # likewise; a larger entry is returned on its own
-    tail_size_bytes: int = 2 << 20  # of the durable entries that stay in memory (see `log`)
+    tail_size_bytes: int = 1 << 20  # of the durable entries that stay in memory (see `log`)
     reads_pending_max: int = 100_000  # reads beyond this raise Overloaded
 
     # Batching. A follower is spare while the other members form a quorum without it. The leader saves messages by

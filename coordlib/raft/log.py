@@ -376,6 +376,7 @@ class RaftLog:
         self._evicted_sizes.extend([len(entry.data) for entry in evicted])
         del self._tail[: len(evicted)]
         self.evicted_index += len(evicted)
+        self._read_ahead = []
 
     def compact(self, meta: SnapshotMeta, start_index: int) -> None:
         """
@@ -390,7 +391,6 @@ class RaftLog:
             self._evict(up_to=start_index)
             del self._evicted_terms[: start_index - self.start_index]
             del self._evicted_sizes[: start_index - self.start_index]
-            self._read_ahead = []
             self.start_index = start_index
             self.start_term = start_term
             self.applying_index = max(self.applying_index, start_index)

@@ -15,7 +15,7 @@ from typing import Final
 
 __all__ = ["HeapTrimmer"]
 
-GROWTH_BYTES: Final = 12 << 20
+GROWTH_BYTES: Final = 8 << 20
 """How much the process must have grown since the last trim. A process of constant size is never trimmed."""
 
 _malloc_trim: Final = getattr(ctypes.CDLL(None), "malloc_trim", None) if sys.platform == "linux" else None

@@ -46,7 +46,7 @@ spec:
             - {name: COORDLIB_BIND, value: "tcp://0.0.0.0:7400"}
             - {name: COORDLIB_DATA_DIR, value: /data/coordlib}
             - {name: COORDLIB_SECRET, valueFrom: {secretKeyRef: {name: coordlib, key: secret}}}
-          resources:  # room for 164 MiB of state; see docs/operate/sizing.md
+          resources:  # room for 167 MiB of state; see docs/operate/sizing.md
             requests: {memory: 512Mi}
             limits: {memory: 512Mi}
           startupProbe: {httpGet: {path: /livez, port: 8000}, periodSeconds: 2, failureThreshold: 150}

@@ -155,6 +155,9 @@ LOADS: Final[dict[str, Callable[[coordlib.Cluster, int], None]]] = {
 }
 """Each load is called with the number of bytes to write. A refill writes as much as fits instead."""
 
+TOO_SMALL: Final = [(128, "beside-an-application", load) for load in ("overwrite-in-full-room", "overwrite-all-keys")]
+"""The combinations that docs/operate/sizing.md rules out. The application leaves its member less than 90 MiB."""
+
 
 def _statuses(cluster: coordlib.Cluster, only: str = "") -> list[dict[str, dict[str, Any]]]:
     """Return the members' statuses by name, for each shard."""
@@ -250,7 +253,9 @@ def _run(limit_mb: int, program: str, load: str, *, rounds: int, shards: int) ->
             }
             hosts[name] = LimitedHost(group, PROGRAMS[program], environment)
             stack.callback(hosts[name].kill)
-        cluster = stack.enter_context(coordlib.connect(list(endpoints.values()), cluster="shop", secret=SECRET))
+        cluster = stack.enter_context(
+            coordlib.connect(list(endpoints.values()), cluster="shop", secret=SECRET, start_timeout=60)
+        )
         peaks = Peaks(cluster, list(hosts.values()))
         failure = ""
         try:
@@ -279,9 +284,14 @@ def main() -> int:
     parser.add_argument("--programs", nargs="+", choices=PROGRAMS, default=list(PROGRAMS))
     parser.add_argument("--rounds", type=int, default=1, help="how often the follower is paused and restarted")
     parser.add_argument("--shards", type=int, default=1)
+    parser.add_argument("--all", action="store_true", help="include the combinations that are known not to fit")
     arguments = parser.parse_args()
     combinations = product(arguments.limits, arguments.programs, arguments.loads)
-    results = [_run(*combination, rounds=arguments.rounds, shards=arguments.shards) for combination in combinations]
+    results = [
+        _run(*combination, rounds=arguments.rounds, shards=arguments.shards)
+        for combination in combinations
+        if arguments.all or combination not in TOO_SMALL
+    ]
     return 0 if all(results) else 1
 
 

@@ -24,22 +24,16 @@ from coordlib.quotas import MEMORY_LIMIT_NAME, REMEDIES, Quotas
 
 __all__ = ["MemoryRoom"]
 
-RESERVE_BYTES: Final = 100 << 20
-"""The memory that is set aside for the member's process and a small application, whatever the size of the state."""
+RESERVE_BYTES: Final = 110 << 20
+"""The memory that is set aside for each shard, whatever the size of its state: its process, history and messages."""
 
-SHARD_RESERVE_BYTES: Final = 50 << 20
-"""The memory that is set aside for each further shard, which has a process of its own."""
-
-COPIES: Final = 2.5
+COPIES: Final = 2.4
 """
 The memory that is allowed for each byte of state.
 
 Besides the state itself, there are the replaced values that an open snapshot still holds, the allocator's waste when
-small values give way to large ones, and the records that need no room, such as remembered commits.
+small values give way to large ones, the records that need no room, such as remembered commits, and a small application.
 """
-
-COPIES_0_7: Final = 5
-"""What a member of 0.7.0 needs, because it holds its whole log in memory, and two states while it catches up."""
 
 ROOM_BYTES_MIN: Final = 8 << 20  # for all shards together
 READ_LIMIT_EVERY_MS: Final = 5000  # an operator can change the limit of a running process
@@ -93,7 +87,17 @@ class MemoryRoom:
 
     def _room_bytes(self, machine: Machine, limit_bytes: int) -> int:
         """Return how large this shard's state may grow on a member with a memory limit of `limit_bytes`."""
-        spare_bytes = limit_bytes - RESERVE_BYTES - (self._shard_count - 1) * SHARD_RESERVE_BYTES
-        may_have_0_7 = not machine.kind(Locks).has_continued_tokens()  # see `continuation`
-        copies = COPIES_0_7 if may_have_0_7 else COPIES
-        return max(ROOM_BYTES_MIN, int(spare_bytes / copies)) // self._shard_count
+        room_bytes = _room_bytes_of_0_7(limit_bytes, self._shard_count)
+        if machine.kind(Locks).has_continued_tokens():  # no member runs 0.7.0 (see `continuation`)
+            room_bytes = max(room_bytes, int((limit_bytes - self._shard_count * RESERVE_BYTES) / COPIES))
+        return room_bytes // self._shard_count
+
+
+def _room_bytes_of_0_7(limit_bytes: int, shard_count: int) -> int:
+    """
+    Return the room of all shards on a member of 0.7.0, which holds its whole log and, at times, two states.
+
+    An upgrade never takes any of it away.
+    """
+    spare_bytes = limit_bytes - (50 << 20) * (shard_count + 1)
+    return max(ROOM_BYTES_MIN, spare_bytes // 5)
