@@ -32,7 +32,10 @@ def run(arguments: argparse.Namespace) -> int:
     file = _open_stream(arguments.file)
     if file is None:
         with Client(arguments) as client:
-            revision = client.cluster.admin.backup(arguments.file)
+            try:
+                revision = client.cluster.admin.backup(arguments.file)
+            except FileExistsError as error:  # the backup was written, but under another name
+                raise UsageError(str(error)) from error
             summary = _summarize(client, revision, os.path.getsize(arguments.file))
         show(f"{arguments.file} has {summary}")
     else:

@@ -57,7 +57,7 @@ def parse_key(word: str, key_type: str) -> Key:
             return bytes.fromhex(word.lower().removeprefix("0x"))
     except ValueError:
         raise UsageError(f"the key {word!r} does not fit --key-type {key_type}") from None
-    return word
+    return _unquote(word)
 
 
 def find_key(map_: Map[Any, Any], word: str, *, may_create: bool) -> Key:
@@ -100,12 +100,19 @@ def _readings(word: str) -> list[Key]:
         readings.append(int(word))
     if digits := _HEX.fullmatch(word):
         readings.append(bytes.fromhex(digits[1]))
+    if _unquote(word) != word:
+        readings.append(_unquote(word))
+    return [key for key in readings if _is_valid(key)]
+
+
+def _unquote(word: str) -> str:
+    """Return the text that `format_key` prints as `word` in quotes, or else `word` itself."""
     if word.startswith(_QUOTES):
         with suppress(ValueError, SyntaxError):
             unquoted = ast.literal_eval(word)
             if isinstance(unquoted, str) and format_key(unquoted) == word:
-                readings.append(unquoted)
-    return [key for key in readings if _is_valid(key)]
+                return unquoted
+    return word
 
 
 def _new_keys(map_: Map[Any, Any], word: str, readings: list[Key]) -> list[Key]:

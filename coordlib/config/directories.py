@@ -28,7 +28,7 @@ _MISTAKES: Final = {
     "has literal quotes": r"""^["'\u2018\u201c]|"$|/(["']).*\1(/|$)""",  # 'data' or /app/data" or /app/'data'/raft
     "has an unexpanded ~": r"^~|/~(/|$)",  # ~/data or /app/~/data
     "has an unexpanded variable": r"^\$",  # $HOME/data
-    "has a comment": r"(^|\s)[#;](?!\d[^/]*/)",  # but not /srv/disk #2/data
+    "has a comment": r"(^|\s)[#;](?!\d[^/]*/)|[#;]\s[^/]*$",  # but not /srv/disk #2/data or /C# apps/data
     "has a carriage return": r"\r",
     "has a line break": r"\n",
     "has a tab": r"\t",

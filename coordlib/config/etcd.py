@@ -19,7 +19,8 @@ _SERVER = r"(\[[0-9A-Fa-f:.]+\]|[\w.-]+)(?::(\d{1,5}))?"
 # etcd[s]://[USER[:PASSWORD]@]SERVER,...[/PATH][?OPTIONS]
 _ETCD_URL = (
     r"etcd(?P<tls>s?)://((?P<user>[^:@/?]+)(:(?P<password>[^@/?]*))?@)?"
-    rf"(?P<servers>{_SERVER}(, ?{_SERVER})*)(?P<path>/[^@?:,\s]*)?(\?(?P<options>[^@]*))?"
+    rf"(?P<servers>{_SERVER}(, ?{_SERVER})*)"
+    r"""(?P<path>/[^@?:,#;"'\s]*)?(\?(?P<options>[^@]*))?"""
 )
 # The options of an etcd URL. Each is also a field of `EtcdAddress`.
 _ETCD_FILES = ("ca_file", "cert_file", "key_file", "password_file")
@@ -53,7 +54,8 @@ class EtcdAddress:
             raise ConfigError(
                 "log must look like etcd://10.0.0.1:2379,10.0.0.2:2379 or "
                 "etcds://user:password@host/path?ca_file=ca.pem, without quotes or a comment. "
-                "In a password, write @ / ? % as %40 %2F %3F %25"
+                "In a password, write @ / ? % as %40 %2F %3F %25. If your data is under a path with # ; \" or ', write "
+                "those as %23 %3B %22 %27"
             )
         servers = _parse_etcd_servers(match["servers"])
         files = _parse_etcd_files(match["options"] or "")

@@ -71,6 +71,7 @@ def test_a_key_with_two_meanings_needs_its_type(cluster: Cluster, cli: CommandLi
     for line in ("get both 42", "put both 42 3", "delete both 42", "put both 43 3"):
         assert "--key-type int" in cli.refusal(f"maps {line}")
     assert both.snapshot() == {42: 1, "42": 2}
+    assert cli("""maps get both "'42'" --key-type str""") == "2"
     cli("maps delete both 42 --key-type STR")
     assert cli("maps get both 42") == "1"
 

@@ -39,6 +39,8 @@ def test_an_invalid_drift_bound_is_refused(bound: object) -> None:
         ({"COORDLIB_MEMBERS": f"a={ENDPOINT}"}, "only sets the endpoint of this member"),
         ({"COORDLIB_NODE": "a/b"}, "node must be"),
         ({"COORDLIB_LOG": "redis://host"}, "log must look like"),
+        ({"COORDLIB_LOG": "etcd://host/prod#old"}, "without quotes or a comment"),
+        ({"COORDLIB_LOG": 'etcd://host/prod"'}, "without quotes or a comment"),
         ({"COORDLIB_SHARDS": "2"}, "shards"),
     ],
 )

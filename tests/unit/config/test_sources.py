@@ -319,7 +319,7 @@ def test_an_unreadable_secret_file_is_reported(
         *((directory, "quotes") for directory in ('"/data"', "'/data'", '"/data"/a', '/app/"data"', "\u201ca\u201d")),
         *((directory, "~") for directory in ("~", "~/data", "~bob/data", "/app/~/a")),
         ("$HOME/a", "variable"),
-        *((directory, "comment") for directory in ("/a  # see /b", "/a\t#b", "/a #2", "/a ; b", "# none")),
+        *((directory, "comment") for directory in ("/a  # see /b", "/a\t#b", "/a #2", "/a ; b", "/a# b", "# none")),
         *((directory, "carriage return") for directory in ("/data\r", "/data\r/raft", "\r")),
         *((directory, "trailing space") for directory in ("/data ", "/data\xa0", "/data /raft", "/data/ ", " ")),
         *((directory, "leading space") for directory in (" /data", "/app/\u3000data")),
@@ -383,7 +383,16 @@ def test_a_relative_directory_may_be_below_a_directory_of_any_name(
 
 @pytest.mark.parametrize(
     "directory",
-    ["/home/o'brien/data", "/srv/users'", "/srv/1.0~rc1/~old", "/srv/my data$", "/srv/c#", "/disk #2/a", "/a\u3000b"],
+    [
+        "/home/o'brien/data",
+        "/srv/users'",
+        "/srv/1.0~rc1/~old",
+        "/srv/my data$",
+        "/srv/c#",
+        "/disk #2/a",
+        "/C# apps/a",
+        "/a\u3000b",
+    ],
 )
 def test_a_directory_may_have_punctuation_in_its_name(
     directory: str, environment: dict[str, str], caplog: pytest.LogCaptureFixture
