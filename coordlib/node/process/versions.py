@@ -87,7 +87,8 @@ class MemberVersion:
 
     def differences(self, other: MemberVersion) -> str:
         """Return a comma-separated list of the settings in which the two versions differ, or "" if there are none."""
-        names = {name for name, _ in self.digests.items() ^ other.digests.items()}
+        # A setting that only one of them has is part of the difference in their code.
+        names = {name for name, digest in self.digests.items() if other.digests.get(name, digest) != digest}
         if self.key_ids != other.key_ids:
             names.add("secret")
         return ", ".join(sorted(names))
