@@ -343,7 +343,7 @@ class Tuning:
     # -- replication of the log
 
     tail_size_bytes: int = 1 << 20
-    """The memory for the newest entries, which may take up to twice as much. Older ones are read from the disk."""
+    """The size of the newest entries that always stay in memory. Older ones are read from the disk again."""
     append_entries_max: int = 1024
     """The maximum number of entries in one AppendEntries message. The rest go into the next message."""
     spare_batch_ms: int = 50

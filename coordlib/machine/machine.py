@@ -16,7 +16,7 @@ did so would stop every member on every restart.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Any, Final, TypeVar
 
 from coordlib.cbor import encode
@@ -119,7 +119,7 @@ class Machine:
     Attributes:
         applied_index: The index of the last applied entry.
         is_loading: True from `clear` until a snapshot has been restored. The state is empty in the meantime, so it must
-            not be applied to, saved or shown to clients.
+            not be applied to, saved or queried.
         applied_commands: The types of command, by number, that this process has executed. It is not replicated.
         sessions: The current `Sessions`.
         lookup: Returns the stored reply to a request, if there is one. It is `sessions.lookup`.
@@ -592,14 +592,9 @@ class Machine:
 
 
 def begin_outline() -> SnapshotSink:
-    """Return a sink that checks a snapshot and finds out which events it needs, but skips its tables."""
-    restore = _Restore(Reclaimer())
-
-    def load(block: Block, fields: list[Any]) -> None:
-        if block is not Block.TABLE:
-            restore.load(block, fields)
-
-    return SnapshotSink(load, lambda: None, restore.event_range)
+    """Return a sink that checks a snapshot and finds out which events it needs, but keeps none of its records."""
+    restore = _Restore(Reclaimer(), keeps_records=False)
+    return SnapshotSink(restore.load, lambda: None, restore.event_range)
 
 
 def _unknown_snapshot_error(name: str) -> UnknownSnapshot:
@@ -611,9 +606,11 @@ def _unknown_snapshot_error(name: str) -> UnknownSnapshot:
 class _Restore:
     """A new state that is being built from the blocks of a snapshot."""
 
-    def __init__(self, reclaimer: Reclaimer) -> None:
+    def __init__(self, reclaimer: Reclaimer, *, keeps_records: bool = True) -> None:
         self._reclaimer = reclaimer
+        self._keeps_records = keeps_records
         self._kind: Kind | None = None  # the kind to which the next tables belong
+        self._table_names: Container[object] = ()  # the tables that this kind always has
         self.context = Context(Limits(), reclaimer)  # a placeholder without kinds, until the header is loaded
 
     @property
@@ -652,6 +649,7 @@ class _Restore:
         self._kind = kinds_by_name.get(name)
         if self._kind is None:
             raise _unknown_snapshot_error(name)
+        self._table_names = self._kind.tables().keys()
         for field in values:
             if field not in self._kind.FIELDS:
                 raise _unknown_snapshot_error(f"{name}.{field}")
@@ -662,6 +660,10 @@ class _Restore:
         kind = self._kind
         if kind is None:
             raise RemoteProtocolError("a table of no kind in a snapshot")
+        if type(table) is str and table not in self._table_names:  # a map's name is bytes, and may be any
+            raise _unknown_snapshot_error(f"{type(kind).__name__}.{table}")
+        if not self._keeps_records:
+            return
         if type(records) is bytes:  # only a `Ledger`, which holds transaction outcomes, packs its records this way
             ledger = kind.tables()[table]
             assert isinstance(ledger, Ledger)

@@ -60,7 +60,8 @@ class OrderedLog(Protocol):
             for changes.
         committed: The entries to apply, in order.
         is_backlog_full: True if no more entries are added to `committed` until it has been emptied.
-        has_news: Set when `leader`, `confirmed`, `failed` or `restored` has changed. The group clears it.
+        has_news: Set when `leader`, `confirmed`, `failed` or `restored` has changed, or the log has cleared the
+            machine for a snapshot. The group clears it.
         confirmed: Confirmed reads, each with the index that must be applied before it is answered.
         failed: Reads that can no longer be confirmed, because this member has lost the leadership.
         restored: A complete snapshot that must replace the state before anything in `committed` is applied. The entries

@@ -105,7 +105,8 @@ class RaftLog:
                 later than immediately after it. If they contradict the snapshot or end before it, the node crashed
                 between storing the snapshot and resetting the log, and they are dropped. The storage layer must drop
                 them too, or the next entries would follow a gap. They begin as evicted entries.
-            tail_size_bytes: The memory for the newest durable entries, which may take up to twice as much.
+            tail_size_bytes: How much of the newest durable entries stays in memory. They are evicted in steps of at
+                least this size, and whole writes at a time.
 
         Raises:
             InvariantViolation: There is a gap between the snapshot and the entries, or within the entries.

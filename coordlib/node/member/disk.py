@@ -1,8 +1,8 @@
 """
 Performs the disk I/O for writing, reading and sending a member's snapshots, and for reading and compacting its log.
 
-The member's logic performs no I/O, and describes what it needs as `DiskAction`s. The member's driver passes those to
-`DiskAgent.carry_out`, which reports the results back to the `ReplicatedLog`.
+The member's logic describes what it needs as `DiskAction`s. The member's driver passes those to `DiskAgent.carry_out`,
+which reports the results back to the `ReplicatedLog`. The agent is also that log's `LogReader`.
 
 A *transfer* brings a follower up to date when the entries that it needs have been compacted away. The leader sends it a
 snapshot, and also the events of the streams, which are stored apart from the snapshot. Both are sent in *chunks*.

@@ -130,6 +130,8 @@ class Scrubber:
 
     def tick(self, group: ConsensusGroup, now: int, wall_ms: int) -> None:
         """Check the next batch of events, and advance the repair of any damaged file."""
+        if group.machine.is_loading:  # it is not known yet which events to check
+            self._check_due_ms = max(self._check_due_ms, now + STEP_EVERY_MS)
         if now >= self._check_due_ms:
             streams = group.machine.kind(Streams)
             self._check(max(streams.first, self._events.first), streams.next, now, wall_ms)

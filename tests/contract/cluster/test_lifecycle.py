@@ -322,7 +322,7 @@ def test_a_client_that_reaches_no_member_names_its_endpoints_in_the_error() -> N
         ({"secret": "short"}, "secret"),
         ({"members": {}}, "members"),
         ({"members": {"n2": "tcp://127.0.0.1:7400"}}, "n1"),
-        ({"members": {"n1": "127.0.0.1:7400"}}, "tcp://"),
+        ({"members": {"n1": "127.0.0.1"}}, "tcp://"),
         ({"members": {"n1": "tcp://127.0.0.1:99999"}}, "tcp://"),
         ({"members": {"n1": "tcp://10.0.0.1:1", "n2": "tcp://10.0.0.1:1"}}, "same endpoint"),
         ({"node": "no spaces please"}, "node"),

@@ -14,7 +14,7 @@ from coordlib.machine.counters import Counters
 from coordlib.machine.ids import IdWindows
 from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
-from coordlib.machine.machine import KINDS, Machine
+from coordlib.machine.machine import KINDS, Machine, begin_outline
 from coordlib.machine.maps import Maps
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.services import Services
@@ -215,6 +215,13 @@ def test_a_snapshot_in_a_newer_format_is_refused_with_advice_to_upgrade() -> Non
     blocks = pack_block(Block.HEADER, 1, 2, 0, []) + pack_block(Block.KIND, "Tapes", {})
     with pytest.raises(UnknownSnapshot, match="upgrade"):
         Machine().begin_restore().feed(PREAMBLE + blocks)
+
+
+@pytest.mark.parametrize("kind", ["Locks", "Maps"])
+def test_an_unknown_table_is_refused_before_the_state_is_discarded(kind: str) -> None:
+    blocks = [(Block.HEADER, 1, 2, 0, []), (Block.KIND, kind, {}), (Block.TABLE, "tapes", [b"key", b"record"])]
+    with pytest.raises(UnknownSnapshot, match=f"{kind}.tapes"):
+        begin_outline().feed(PREAMBLE + b"".join(pack_block(*block) for block in blocks))
 
 
 @pytest.mark.parametrize(

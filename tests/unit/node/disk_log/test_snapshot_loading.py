@@ -80,3 +80,12 @@ def test_a_follower_that_crashes_while_it_loads_restarts_with_the_snapshot(world
     loading.crash()
     assert world.start_member(loading.name).machine.applied_index == index
     assert world.run(TIMEOUT_MS, lambda: all_caught_up(world))
+
+
+def test_a_check_of_the_events_waits_for_the_state(world, loading):
+    scrubber = loading.kernel._scrubber
+    scrubber.check_all()
+    scrubber.schedule()
+    world.run(1000)
+    assert scrubber.status()["is_checking"]
+    assert world.run(LOAD_MS, lambda: not scrubber.status()["is_checking"])
