@@ -9,16 +9,10 @@ deeper than 16, because no correct node writes any of these. Only user values ma
 
 It does not check the types of map keys, the ranges of integers, or whether the shortest encoding was used, and it
 returns `undefined` and other simple values as cbor2's own types. The message schemas reject all of these, so checking
-here would traverse every value twice. Only data written by a client gets an extra check, in `check_keys`.
+here would traverse every value twice. Only `decode_untrusted` restricts the keys, because its data comes from clients.
 
-The module has these parts:
-
-* Encoding. `encode` is the default, `encode_interruptibly` is for threads that may receive Ctrl-C, and
-  `encode_canonical` is for values whose bytes must not depend on the order of dict keys.
-* Decoding. `decode` is the default, `decode_untrusted` is for data that a client has written, and `read` is a faster
-  variant that ignores trailing bytes.
-* Scanning the bytes without building objects: `check_keys`, `heads` and `measure`. These let a node reject a request
-  that would be expensive to decode.
+`heads` and `measure` scan the bytes without building objects, so that a node can reject a request that would be
+expensive to decode.
 """
 
 from __future__ import annotations
@@ -45,12 +39,10 @@ __all__ = [
     "CBORError",
     "Encoded",
     "Shape",
-    "check_keys",
     "decode",
     "decode_untrusted",
     "encode",
     "encode_canonical",
-    "encode_interruptibly",
     "encode_with_parts",
     "heads",
     "measure",
@@ -112,9 +104,7 @@ def allow_tags(tags: Mapping[int, Callable[[Any, bool], Any] | None]) -> dict[in
 
 _OPTIONS: dict[str, Any] = {"tag_hook": _refuse_tag, "allow_indefinite": False, "allow_duplicate_keys": False}
 
-read: Callable[[bytes], Any] = functools.partial(
-    cbor2.loads, semantic_decoders=_NO_TAGS, max_depth=DEPTH_MAX, **_OPTIONS
-)
+read: Callable[..., Any] = functools.partial(cbor2.loads, semantic_decoders=_NO_TAGS, max_depth=DEPTH_MAX, **_OPTIONS)
 """
 Decode the first item in a byte string, and ignore the rest.
 
@@ -123,16 +113,6 @@ It runs entirely in C, for use on hot paths. Unlike `decode`, it raises the exce
 
 encode = cbor2.dumps
 """Encode arrays, ints, bytes, str, bool, None, float and dict. Deterministic, except for the order of dict keys."""
-
-encode_interruptibly: Callable[..., bytes] = functools.partial(
-    cbor2.dumps, encoders=dict.fromkeys((list, tuple), cbor2.CBOREncoder.encode_array)
-)
-"""
-A variant of `encode` for application threads, which can be interrupted safely but takes twice as long.
-
-Inside `encode`, cbor2 runs Python code to check whether a list or tuple is a mapping. If Ctrl-C arrives at that point,
-cbor2 prints the `KeyboardInterrupt` and continues, so the interrupt is lost. Naming the encoder avoids that check.
-"""
 
 
 class Encoded:
@@ -144,14 +124,10 @@ class Encoded:
         self.data = data
 
 
-encode_with_parts: Callable[[Any], bytes] = functools.partial(
-    cbor2.dumps,
-    encoders={
-        **dict.fromkeys((list, tuple), cbor2.CBOREncoder.encode_array),
-        Encoded: lambda encoder, item: encoder.write(item.data),
-    },
+encode_with_parts: Callable[..., bytes] = functools.partial(
+    cbor2.dumps, encoders={Encoded: lambda encoder, item: encoder.write(item.data)}
 )
-"""A variant of `encode_interruptibly` for a value that contains `Encoded` items."""
+"""A slower variant of `encode` for a value that contains `Encoded` items."""
 
 
 def encode_canonical(value: object) -> bytes:
@@ -159,19 +135,24 @@ def encode_canonical(value: object) -> bytes:
     return cbor2.dumps(value, canonical=True)
 
 
-def decode(data: bytes, *, tags: Mapping[int, Any] = _NO_TAGS, depth_max: int = DEPTH_MAX) -> Any:
+def decode(
+    data: bytes, *, tags: Mapping[int, Any] = _NO_TAGS, depth_max: int = DEPTH_MAX, has_string_keys: bool = False
+) -> Any:
     """
     Decode `data`, which must contain exactly one CBOR item.
 
     Args:
         tags: The result of `allow_tags`. By default no tags are allowed.
+        has_string_keys: If True, the keys of maps must be str or bytes.
 
     Raises:
-        CBORError: `data` is not a single well-formed item of the allowed types. No other exception is raised.
+        CBORError: `data` is not a single well-formed item of the allowed types. No data causes another exception.
     """
     stream = io.BytesIO(data)
     try:
-        value = cbor2.CBORDecoder(stream, semantic_decoders=tags, max_depth=depth_max, **_OPTIONS).decode()
+        value = cbor2.load(
+            stream, semantic_decoders=tags, max_depth=depth_max, strict_hashable_types=has_string_keys, **_OPTIONS
+        )
     except MALFORMED as exc:
         raise CBORError(f"malformed CBOR: {exc}") from exc
     if stream.tell() != len(data):
@@ -180,68 +161,14 @@ def decode(data: bytes, *, tags: Mapping[int, Any] = _NO_TAGS, depth_max: int = 
 
 
 def decode_untrusted(data: bytes, *, tags: Mapping[int, Any] = _NO_TAGS, depth_max: int = DEPTH_MAX) -> Any:
-    """Decode CBOR data from a client. Unlike `decode`, this is guaranteed to run in linear time."""
-    check_keys(data)
-    return decode(data, tags=tags, depth_max=depth_max)
-
-
-def check_keys(data: bytes) -> None:
     """
-    Reject large CBOR data that contains a map with a non-string key. Other errors are left to the decoder.
+    Decode CBOR data from a client in linear time, by rejecting large data that has keys other than strings.
 
     Python randomises only the hashes of strings. An attacker can choose numbers or arrays whose hashes all collide, and
-    cbor2 would then block the interpreter for minutes while it builds the dict. It offers no hook that runs before
-    that.
-
-    This function walks from one head to the next, and tracks the open containers to tell which items are keys.
-
-    Raises:
-        CBORError: A map has a key that is not a string.
+    building the dict would then block the interpreter for minutes. Small data may have any keys, as it does in stored
+    values that an application's own codec has written.
     """
-    size = len(data)
-    if size <= UNCHECKED_SIZE_BYTES_MAX:
-        return
-    offset = 0
-    items_left = 1  # in the innermost open container; a map counts both its keys and its values
-    is_map = False  # whether that container is a map
-    outer: list[tuple[int, bool]] = []  # the same two values for each of the enclosing containers
-    while offset < size:
-        # Leave the containers that are complete.
-        while not items_left:
-            if not outer:
-                return
-            items_left, is_map = outer.pop()
-
-        # Read the first byte of the head, as in `read_head`, and check the item if it is a key.
-        major = data[offset] >> 5
-        argument = data[offset] & 31
-        offset += 1
-        items_left -= 1
-        is_key = is_map and items_left % 2 == 1  # after a key, its value and whole pairs are left
-        if is_key and major != TEXT and major != BYTES:
-            raise CBORError("malformed CBOR: the key of a map is not a string")
-
-        # Read the rest of the head.
-        if argument > 27:
-            return  # reserved or an indefinite length, so the decoder fails here and never sees the rest
-        if argument >= 24:  # the real argument is in the next bytes
-            start = offset
-            offset += 1 << (argument - 24)
-            if BYTES <= major <= MAP:  # a string, an array or a map, so the argument is a length; others are not needed
-                argument = int.from_bytes(data[start:offset])
-
-        # Skip the content of a string, or enter a container.
-        if major in (BYTES, TEXT):
-            offset += argument
-        elif ARRAY <= major <= TAG:  # an array, a map or a tag
-            outer.append((items_left, is_map))
-            is_map = major == MAP
-            if major == TAG:
-                items_left = 1
-            elif is_map:
-                items_left = 2 * argument
-            else:
-                items_left = argument
+    return decode(data, tags=tags, depth_max=depth_max, has_string_keys=len(data) > UNCHECKED_SIZE_BYTES_MAX)
 
 
 # --- inspecting data without decoding it ------------------------------------------------------------------
@@ -272,15 +199,15 @@ def _shortcut(first_byte: int) -> tuple[int, int]:
     """
     Return the distance in bytes to the next head, and the number of children, of an item that begins with this byte.
 
-    A distance of 0 means that `measure` has to read the whole head. That is so for a string or an array whose length is
-    not in the first byte, and for any map, because `measure` has to record that there is one.
+    A distance of 0 means that `measure` has to read the whole head, because the length is not in the first byte.
     """
     major, argument, distance = read_head(bytes([first_byte]), 0)
-    length_follows = major in (BYTES, TEXT, ARRAY) and (first_byte & 31) >= 24
-    if major == MAP or length_follows:
+    if BYTES <= major <= MAP and (first_byte & 31) >= 24:
         return 0, 0
     if major == ARRAY:
         return distance, argument
+    if major == MAP:
+        return distance, 2 * argument
     if major == TAG:
         return distance, 1
     return distance, 0
@@ -297,8 +224,7 @@ class Shape(NamedTuple):
     """The properties of CBOR data that determine how long it takes to decode."""
 
     items: int  # at all depths
-    longest: int  # the greatest length of an array or map, except for arrays of up to 23 items, which take the shortcut
-    has_map: bool
+    longest: int  # the greatest length of an array or map, except for those of up to 23 items, which take the shortcut
 
 
 def measure(data: bytes, items_max: int, length_max: int) -> Shape:
@@ -311,7 +237,6 @@ def measure(data: bytes, items_max: int, length_max: int) -> Shape:
     items = 1  # the top-level item, and the children of all the items visited so far
     offset = 0
     longest = 0
-    has_map = False
     size = len(data)
     for visited in range(items_max):
         if visited == items or offset >= size:  # the top-level item is complete, or the data is truncated
@@ -321,15 +246,11 @@ def measure(data: bytes, items_max: int, length_max: int) -> Shape:
             offset += distance
             items += children
             continue
-        # There is no shortcut, so this is a map, a long array or a long string.
+        # There is no shortcut, so this is a long map, array or string.
         major, length, offset = read_head(data, offset)
         if major >= ARRAY:  # an array or a map
-            if major == MAP:
-                has_map = True
-                items += 2 * length
-            else:
-                items += length
+            items += 2 * length if major == MAP else length
             longest = max(longest, length)
             if length > length_max or items > items_max:
                 break
-    return Shape(items, longest, has_map)
+    return Shape(items, longest)

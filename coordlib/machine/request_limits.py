@@ -6,9 +6,6 @@ elect a new leader, and the client then sends the same request to that leader. M
 long enough. `commands` therefore calls these checks before it decodes a request. They examine the *shape* of the
 encoded CBOR, meaning its number of items and its longest list, and so cover every list at any depth.
 
-The checks also reject a large request that has a CBOR map whose keys are not strings (`check_keys`). An attacker could
-choose such keys so that their hashes collide, and building the dict would then take minutes.
-
 Unlike `Limits`, the limits here are not part of the state. They never apply to a command that is already in the log,
 because a leader of an earlier version may have accepted it. See docs/internals/formats-machine.md.
 """
@@ -17,10 +14,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from coordlib.cbor import Shape, check_keys, measure
+from coordlib.cbor import Shape, measure
 from coordlib.errors import UsageError
 
-__all__ = ["LIST_LENGTH_MAX", "check_command_shape", "check_logged_shape", "check_query_shape"]
+__all__ = ["LIST_LENGTH_MAX", "check_command_shape", "check_query_shape"]
 
 LIST_LENGTH_MAX: Final = 16_384
 """The maximum length of any list or mapping. Most have a stricter limit in `Limits`."""
@@ -38,7 +35,7 @@ _EVENT_SIZE_BYTES_MIN: Final = 22
 
 
 def check_command_shape(data: bytes) -> None:
-    """Raise `UsageError` if a new command has too many items, or `CBORError` if its keys are unsafe to decode."""
+    """Raise `UsageError` if a new command has too many items."""
     items_max = COMMAND_ITEMS_MAX
     shape = measure(data, items_max, LIST_LENGTH_MAX)
     if shape.items > items_max:
@@ -48,31 +45,19 @@ def check_command_shape(data: bytes) -> None:
         if events:
             items_max += _EVENT_ITEMS * events
             shape = measure(data, items_max, LIST_LENGTH_MAX)
-    _check(data, shape, items_max)
+    _check(shape, items_max)
 
 
 def check_query_shape(data: bytes) -> None:
-    """Raise `UsageError` if a query has too many items, or `CBORError` if its keys are unsafe to decode."""
-    _check(data, measure(data, QUERY_ITEMS_MAX, LIST_LENGTH_MAX), QUERY_ITEMS_MAX)
+    """Raise `UsageError` if a query has too many items."""
+    _check(measure(data, QUERY_ITEMS_MAX, LIST_LENGTH_MAX), QUERY_ITEMS_MAX)
 
 
-def check_logged_shape(data: bytes) -> None:
-    """Raise `CBORError` if the keys of a command from the log are unsafe to decode. Its lists are not limited."""
-    # `measure` is much faster than `check_keys`, so use it first to find out whether there is any map to check. Every
-    # item takes at least one byte, so only malformed data can exceed these two limits.
-    shape = measure(data, items_max=len(data), length_max=len(data))
-    has_stopped_early = shape.items > len(data)  # the part that was not measured may contain a map
-    if shape.has_map or has_stopped_early:
-        check_keys(data)
-
-
-def _check(data: bytes, shape: Shape, items_max: int) -> None:
+def _check(shape: Shape, items_max: int) -> None:
     if shape.longest > LIST_LENGTH_MAX:
         raise _too_many("one list", "list_length_max", LIST_LENGTH_MAX, shape.longest)
     if shape.items > items_max:
         raise _too_many("all its lists", "request_items_max", items_max, shape.items)
-    if shape.has_map:
-        check_keys(data)
 
 
 def _too_many(where: str, limit: str, maximum: int, wanted: int) -> UsageError:

@@ -173,11 +173,11 @@ def test_large_untrusted_data_may_have_only_strings_as_keys(key: object) -> None
     """The hashes of non-string keys are predictable, so a crafted map could take quadratic time to build."""
     padding = "x" * cbor.UNCHECKED_SIZE_BYTES_MAX
     data = cbor.encode([padding, [], {"a": [1.5, 2**40, cbor2.CBORTag(4, [{"b": {}, key: 0}])]}])
-    with pytest.raises(cbor.CBORError, match="not a string"):
+    with pytest.raises(cbor.CBORError, match="string|tag 37"):
         cbor.decode_untrusted(data)
-    with pytest.raises(cbor.CBORError, match="not a string"):
+    with pytest.raises(cbor.CBORError, match="string|tag 37"):
         decode_value(data)
-    with pytest.raises(RemoteProtocolError, match="not a string"):
+    with pytest.raises(RemoteProtocolError, match="string|tag 37"):
         decode_query(data, Limits())
 
 
@@ -190,18 +190,13 @@ def test_large_untrusted_data_may_have_only_strings_as_keys(key: object) -> None
         max_leaves=15,
     )
 )
-def test_a_map_and_its_bad_key_are_found_after_any_value(value: object) -> None:
-    padding = bytes(cbor.UNCHECKED_SIZE_BYTES_MAX)
-    cbor.check_keys(cbor.encode({"padding": padding, "value": value, "last": 0}))
-    with pytest.raises(cbor.CBORError):
-        cbor.check_keys(cbor.encode({"padding": padding, "value": value, 0: 0}))
-    data = cbor.encode([value, padding, {0: 0}])
+def test_measuring_counts_the_items_of_any_value(value: object) -> None:
+    data = cbor.encode([value, {0: 0}])
     shape = cbor.measure(data + b"trailing", len(data), len(data))
-    assert (shape.items, shape.has_map) == (len(list(cbor.heads(data))), True)
+    assert shape.items == len(list(cbor.heads(data)))
 
 
-@pytest.mark.parametrize(("prefix", "suffix"), [(b"\x9f", b"\xff"), (b"\x00", b"")], ids=["indefinite", "trailing"])
-def test_a_bad_key_cannot_be_hidden_where_check_keys_stops_reading(prefix: bytes, suffix: bytes) -> None:
-    hidden = cbor.encode({0: bytes(cbor.UNCHECKED_SIZE_BYTES_MAX)})
-    with pytest.raises(cbor.CBORError):
-        cbor.decode_untrusted(prefix + hidden + suffix)
+def test_a_small_stored_value_is_read_whatever_its_keys_are() -> None:
+    """An application's own codec can have written it."""
+    value = {1: "a", None: {2.5: "b", (1, 2): "c"}}
+    assert decode_value(cbor2.dumps(value)) == value

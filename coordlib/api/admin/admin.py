@@ -274,7 +274,7 @@ def _ask_transfer_gen(node: Node, term: int = 0, target: str = "") -> OpGen[_Tra
 
     The leader of any other term only reports the status. No leader has term 0, so the defaults never start a transfer.
     """
-    fields = yield from ask_gen(node, RequestKind.TRANSFER, cbor.encode_interruptibly((term, target)))
+    fields = yield from ask_gen(node, RequestKind.TRANSFER, cbor.encode((term, target)))
     return _TransferStatus(*fields)
 
 
@@ -307,7 +307,7 @@ def stream_gen(node: Node, stream: BackupStream) -> OpGen[Revision]:
     """Write a backup of all shards to `stream`, an open file or pipe, and return shard 0's revision. Do not retry."""
     shard_count = yield from count_gen(node)
     if shard_count > 1:  # only a backup of several shards begins with their number
-        stream.write(cbor.encode_interruptibly((Piece.SHARDS.value, shard_count)))
+        stream.write(cbor.encode((Piece.SHARDS.value, shard_count)))
     revision = yield from pieces_gen(node, stream.write)
     for shard in range(1, shard_count):
         yield from pieces_gen(node, stream.write, shard)
@@ -333,7 +333,7 @@ def pieces_gen(node: Node, write: Callable[[bytes], None], shard: int = 0) -> Op
     """
 
     def piece_gen(number: int, backup_name: str) -> OpGen[list[Any]]:
-        return ask_gen(node, RequestKind.BACKUP, cbor.encode_interruptibly((number, backup_name)), to=shard)
+        return ask_gen(node, RequestKind.BACKUP, cbor.encode((number, backup_name)), to=shard)
 
     # The first request starts a backup. Its reply has the name by which later requests refer to that backup.
     number = 0

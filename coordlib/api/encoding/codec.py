@@ -98,19 +98,15 @@ def encode_value(value: Any, root: str = "value", *, keeps_order: bool = False, 
     return data
 
 
-def decode_value(data: bytes, *, is_trusted: bool = False) -> Any:
+def decode_value(data: bytes) -> Any:
     """
     Decode a value. The time taken is proportional to the size of `data`, even if a hostile client wrote it.
-
-    Args:
-        is_trusted: True if this process has just encoded `data`, which saves the scan for hostile keys.
 
     Raises:
         CBORError: `data` was not produced by `encode_value`.
     """
-    decode = cbor.decode if is_trusted else cbor.decode_untrusted
     # The CBOR can be nested more deeply than the value. For example, a tuple takes two levels: a tag and an array.
-    return decode(data, tags=TAG_DECODERS, depth_max=3 * DEPTH_MAX)
+    return cbor.decode_untrusted(data, tags=TAG_DECODERS, depth_max=3 * DEPTH_MAX)
 
 
 CANONICAL: Final = Codec(encode_value, decode_value)
@@ -128,18 +124,14 @@ class _ValueWalker:
 
     Attributes:
         needs_canonical_mode: True if only cbor2's much slower canonical mode encodes the result canonically.
-        has_arrays: True if the value contains a list or tuple. cbor2 can swallow Ctrl-C while it encodes those, so they
-            need the slower `cbor.encode_interruptibly`.
     """
 
     sorts_keys = True
     needs_canonical_mode = False
-    has_arrays = False
     _size_bytes_min = 0  # a lower bound on the encoded size of the parts visited so far
 
     def encode(self, converted: Any) -> bytes:
-        encode = cbor.encode_interruptibly if self.has_arrays else cbor.encode
-        return encode(converted, canonical=self.needs_canonical_mode)
+        return cbor.encode(converted, canonical=self.needs_canonical_mode)
 
     def convert(self, value: Any, depth: int = 0) -> Any:
         """
@@ -199,7 +191,6 @@ class _ValueWalker:
         return converted
 
     def _convert_items(self, items: Iterable[Any], depth: int) -> list[Any]:
-        self.has_arrays = True
         if depth == DEPTH_MAX:
             raise Unfit(_TOO_DEEP)
         converted = []

@@ -90,7 +90,7 @@ class TypedCodec:
         return data
 
     def _check_round_trip(self, value: Any, data: bytes) -> None:
-        stored = decode_value(data, is_trusted=True)
+        stored = decode_value(data)
         self._apply_aliases(stored, data)
         check_equal(value, self._build(stored))
 

@@ -130,7 +130,7 @@ def _not_removed(values: _Values, other_seen: _Seen, other_values: _Values) -> _
 def _encode(seen: _Seen, values: _Values) -> bytes:
     seen_rows = [[run, time] for run, time in sorted(seen.items())]
     value_rows = [[run, time, value] for (run, time), value in sorted(values.items())]
-    return cbor.encode_interruptibly([seen_rows, value_rows])
+    return cbor.encode([seen_rows, value_rows])
 
 
 def _decode(state: bytes) -> tuple[_Seen, _Values]:

@@ -119,7 +119,7 @@ def _encode_counts(counts: _Counts) -> bytes:
         [run, first_time, tally.time, tally.total, tally.removed_time, tally.removed_total]
         for (run, first_time), tally in sorted(counts.items())
     ]
-    return cbor.encode_interruptibly([rows])
+    return cbor.encode([rows])
 
 
 def _decode_counts(state: bytes) -> _Counts:

@@ -125,4 +125,4 @@ def test_a_long_list_that_an_earlier_version_has_logged_is_still_applied() -> No
 
 def test_the_keys_of_a_command_are_checked_before_and_after_it_is_logged() -> None:
     driver, session = ready()
-    driver.refusal(session, encode([Maps.update.number, b"map", {1: bytes(5000)}]), RemoteProtocolError, "not a string")
+    driver.refusal(session, encode([Maps.update.number, b"map", {1: bytes(5000)}]), RemoteProtocolError, "byte string")
