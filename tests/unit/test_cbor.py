@@ -173,11 +173,11 @@ def test_large_untrusted_data_may_have_only_strings_as_keys(key: object) -> None
     """The hashes of non-string keys are predictable, so a crafted map could take quadratic time to build."""
     padding = "x" * cbor.UNCHECKED_SIZE_BYTES_MAX
     data = cbor.encode([padding, [], {"a": [1.5, 2**40, cbor2.CBORTag(4, [{"b": {}, key: 0}])]}])
-    with pytest.raises(cbor.CBORError, match="string|tag 37"):
+    with pytest.raises(cbor.CBORError, match=r"string|tag 37"):
         cbor.decode_untrusted(data)
-    with pytest.raises(cbor.CBORError, match="string|tag 37"):
+    with pytest.raises(cbor.CBORError, match=r"string|tag 37"):
         decode_value(data)
-    with pytest.raises(RemoteProtocolError, match="string|tag 37"):
+    with pytest.raises(RemoteProtocolError, match=r"string|tag 37"):
         decode_query(data, Limits())
 
 
