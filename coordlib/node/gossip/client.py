@@ -268,6 +268,9 @@ class ClientGossip(Gossip):
         # `coming` lists changes that the member will get from elsewhere. Only replies between members use it.
         self._send_changes(source, query, now, even_if_empty=is_urgent, coming={})
 
+    def _is_holding_up_flush(self, peer: GossipPeer) -> bool:
+        return self._has_unreported_flush(peer)
+
     # -- downloading newly opened maps -------------------------------------------------------------------
 
     def _next_download(self, peer: GossipPeer) -> tuple[bytes, ...]:

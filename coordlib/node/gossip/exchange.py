@@ -38,7 +38,7 @@ LOST_MS: Final = 2000
 """The extra time, on top of two rounds, after which an unanswered query is resent."""
 
 BATCH_MS: Final = 10
-"""How long new changes are collected after a reply before they are sent."""
+"""How long new changes are collected after a reply before they are sent. A flush does not wait for this."""
 
 REPLY_SIZE_BYTES: Final = 128 * 1024
 """The maximum size of the changes in one reply. A single change that is larger is sent on its own."""
@@ -92,6 +92,11 @@ class GossipPeer:
     has_read_all: bool = False  # it has caught up with our replica at least once
     its_safe_place: Place = BEGINNING  # how far the peer's changes are known to be safe
     its_safe_place_sent: Place = BEGINNING  # `its_safe_place` as our last reply reported it to the peer
+
+    @property
+    def has_completed_flush(self) -> bool:
+        """True if more of the peer's changes have become safe since our last reply."""
+        return self.its_safe_place != self.its_safe_place_sent
 
 
 class _Resync(NamedTuple):
@@ -162,6 +167,10 @@ class Gossip(ABC):
     @abstractmethod
     def _answer_peer(self, source: Source, now: int, *, is_overdue: bool = False) -> None:
         """Reply to the peer's pending request for changes, if there is something to report or it has timed out."""
+
+    @abstractmethod
+    def _is_holding_up_flush(self, peer: GossipPeer) -> bool:
+        """Return True if a flush cannot complete until we have replied to `peer`."""
 
     @abstractmethod
     def _accept_reply(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
@@ -376,7 +385,7 @@ class Gossip(ABC):
         if peer.awaited_number == NO_QUERY:
             self._ask_peer(source, now)
         # After a partial reply, collecting more changes is pointless, because changes are already waiting for the peer.
-        if peer.was_reply_partial or now >= self._batch_until_ms:
+        if peer.was_reply_partial or self._is_holding_up_flush(peer) or now >= self._batch_until_ms:
             self._answer_peer(source, now)
         else:
             self._peers_to_answer[source] = None
@@ -416,6 +425,8 @@ class Gossip(ABC):
         if not changes.rows and changes.is_complete and not even_if_empty:
             peer.received_up_to = changes.up_to  # the peer already has these changes, or does not want them
             return 0
+        if not peer.has_completed_flush:  # otherwise, a series of flushes would delay the other peers indefinitely
+            self._batch_until_ms = now + BATCH_MS
         peer.held_query = None
         peer.active_ms = now
         peer.its_safe_place_sent = peer.its_safe_place
@@ -424,7 +435,6 @@ class Gossip(ABC):
             peer.flush_target_sent = self._flush_target
         else:
             peer.partial_up_to = changes.up_to
-        self._batch_until_ms = now + BATCH_MS
         self.counters["changes_sent"] += len(changes.rows)
         reply = GossipReply(
             number=query.number,
@@ -481,14 +491,18 @@ class Gossip(ABC):
             if self.replica.has_news:
                 self.replica.has_news = False  # cleared first, because another thread may write at any moment
                 self._handle_local_changes(now)
-            for source in list(islice(self._peers_to_answer, ANSWERS_MAX)):
-                del self._peers_to_answer[source]
-                if source in self._peers:
-                    self._answer_peer(source, now)
+            self._answer_next_peers(self._peers_to_answer, now)
         while self._round_timers and self._round_timers[0][0] <= now:
             _end_ms, timer_id, source = heapq.heappop(self._round_timers)
             if source in self._peers and self._peers[source].timer_id == timer_id:
                 self._end_round(source, now)
+
+    def _answer_next_peers(self, waiting: dict[Source, None], now: int) -> None:
+        """Remove the first `ANSWERS_MAX` peers from the ordered set `waiting`, and answer them."""
+        for source in list(islice(waiting, ANSWERS_MAX)):
+            del waiting[source]
+            if source in self._peers:
+                self._answer_peer(source, now)
 
     def _handle_local_changes(self, now: int) -> None:
         """Schedule an exchange with the peers after this process has written to an eventual map or opened a new one."""

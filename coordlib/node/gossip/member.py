@@ -16,6 +16,9 @@ A client's flush is completed as follows:
 2. That member sets `is_flushing` in its replies to the other members.
 3. Each member saves immediately, and reports back which of the sender's changes are safe. The fastest disk therefore
    completes the flush.
+
+The replies in steps 1 and 3 are sent at once. Those in step 2 are batched like any other changes, because the member's
+own disk is usually the fastest.
 """
 
 from __future__ import annotations
@@ -86,6 +89,7 @@ class MemberGossip(Gossip):
         self._clock_errors: dict[str, int] = {}  # by member: how many ms its clock is ahead of ours
         # Each peer's pending flushes, oldest first, as pairs (`our_number`, `its_place`). See `_add_flush`.
         self._peer_flushes: dict[Source, list[tuple[int, Place]]] = {}
+        self._flushed_peers: dict[Source, None] = {}  # an ordered set of those whose flushes have just completed
         if saved is not None and saved.notes:
             self._cursors = self._saving.restore(saved)
 
@@ -236,6 +240,9 @@ class MemberGossip(Gossip):
         elif not peer.is_deferred:
             self._defer_answer(source, peer, is_overdue)
 
+    def _is_holding_up_flush(self, peer: GossipPeer) -> bool:
+        return peer.has_completed_flush
+
     def _answer_member(self, member: str, peer: GossipPeer, query: GossipQuery, is_overdue: bool, now: int) -> None:
         """
         Reply to another member's query, without sending changes that it receives from a third member anyway.
@@ -243,8 +250,7 @@ class MemberGossip(Gossip):
         A third member sends each of its changes to both of us. The peer's query lists what the peer has received from
         the others, so that we can omit it, but only up to the time when the query was sent.
         """
-        has_completed_flush = peer.its_safe_place != peer.its_safe_place_sent  # more of its changes have become safe
-        has_flush_news = has_completed_flush or self._has_unreported_flush(peer)
+        has_flush_news = peer.has_completed_flush or self._has_unreported_flush(peer)
         # A member that is shutting down must learn whether the peer has all of its changes. Only the peer's next query
         # can say so, and the peer sends that query when it gets this reply.
         needs_acknowledgement = self._is_sealed and not self.is_kept_by(member)
@@ -281,9 +287,8 @@ class MemberGossip(Gossip):
         # While a client loads its maps, its application is blocked until the last reply, so even an empty reply must be
         # sent at once. The client is loading if its query does not wait, is its first, or continues a partial reply.
         is_loading = not query.wait_ms or query.since == BEGINNING or peer.was_reply_partial
-        has_completed_flush = peer.its_safe_place != peer.its_safe_place_sent
         # Until this member has been in sync, the client would only ask again.
-        is_urgent = (is_loading and self._was_ever_in_sync) or is_overdue or has_completed_flush
+        is_urgent = (is_loading and self._was_ever_in_sync) or is_overdue or peer.has_completed_flush
         size_bytes = self._send_changes(route, query, now, even_if_empty=is_urgent, coming={})
         self._scheduler.charge(route, size_bytes)
 
@@ -334,7 +339,7 @@ class MemberGossip(Gossip):
                     break
                 del flushes[0]
                 self._peers[source].its_safe_place = its_place
-                self._peers_to_answer[source] = None
+                self._flushed_peers[source] = None
             if not flushes:
                 del self._peer_flushes[source]
 
@@ -342,7 +347,7 @@ class MemberGossip(Gossip):
 
     @property
     def deadline(self) -> int:
-        return min(super().deadline, self._save_deadline)
+        return 0 if self._flushed_peers else min(super().deadline, self._save_deadline)
 
     @property
     def _save_deadline(self) -> int:
@@ -350,6 +355,7 @@ class MemberGossip(Gossip):
 
     def tick(self, now: int) -> None:
         """Serve the peers, forget old deletions, and start a save if one is due."""
+        self._answer_next_peers(self._flushed_peers, now)
         super().tick(now)
         # A checkpoint records which of our changes a majority has by now. A few days later, the horizon is raised to
         # the checkpoint's time, and the deletions among those changes are forgotten.
