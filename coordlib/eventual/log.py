@@ -15,7 +15,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_right
 from collections.abc import Container, Iterator
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 __all__ = ["ChangeLog", "KeyChange", "Place", "Row", "name_of"]
 
@@ -38,13 +38,13 @@ class KeyChange(NamedTuple):
     state: bytes
 
 
-class Row(NamedTuple):
-    """An entry of the log, which says that a key has changed. The key's state is kept by the replica."""
+Row: TypeAlias = tuple[int, bytes, bytes, int, int]
+"""
+An entry of the log, which says that a key has changed: (number, map id, key, source run, source number).
 
-    number: int
-    map: bytes
-    key: bytes
-    source: Place | None  # the place in another replica's log that this state came from, or None if it arose here
+The source is the `Place` in another replica's log that the key's state came from. Its run is 0 if the state arose here.
+A row is a plain tuple, because each change is read once for every peer.
+"""
 
 
 def name_of(map_id: bytes) -> bytes:
@@ -67,7 +67,6 @@ class _Segment:
         self.numbers = array("Q")
         self.maps: list[bytes] = []
         self.keys: list[bytes | None] = []  # None marks a row that has been dropped
-        # The two fields of `Row.source`. A run of 0 stands for a source of None.
         self.source_runs = array("Q")
         self.source_numbers = array("Q")
 
@@ -145,12 +144,13 @@ class ChangeLog:
             wanted = {id for id in set(maps) if names is None or name_of(id) in names}
             if not wanted:
                 continue
-            for index, id in enumerate(maps, start):
-                key = segment.keys[index]
-                if id in wanted and key is not None:
-                    run = segment.source_runs[index]
-                    source = Place(run, segment.source_numbers[index]) if run else None
-                    yield Row(segment.numbers[index], id, key, source)
+            numbers = segment.numbers[start:stop]
+            keys = segment.keys[start:stop]
+            runs = segment.source_runs[start:stop]
+            source_numbers = segment.source_numbers[start:stop]
+            for row_number, id, key, run, source_number in zip(numbers, maps, keys, runs, source_numbers, strict=True):
+                if key is not None and id in wanted:
+                    yield row_number, id, key, run, source_number
 
     def end_of_scan(self, number: int, rows: int) -> int:
         """
@@ -167,4 +167,4 @@ class ChangeLog:
 
     def _segment_index(self, number: int) -> int:
         """Return the index of the segment that would contain `number`, or 0 if that number precedes all segments."""
-        return max(0, bisect_right(self._first_numbers, number) - 1)
+        return bisect_right(self._first_numbers, number, lo=1) - 1

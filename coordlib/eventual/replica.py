@@ -217,9 +217,11 @@ class Replica:
 
     def _check_room(self, contents: Contents, key: bytes, old: bytes, new: bytes) -> None:
         """Raise QuotaExceeded if replacing the state `old` with the live state `new` would exceed a limit."""
+        was_live = contents.strategy.is_live(old)
+        if was_live and len(new) <= len(old):
+            return
         size = _size_of(key, new)
         old_size = _size_of(key, old) if old else 0
-        was_live = old and contents.strategy.is_live(old)
         live_growth = size - old_size if was_live else size
         quotas = self.quotas()
         # Each row has the name of a limit, the bytes that this write adds to its usage, and its (usage, maximum).
@@ -288,20 +290,19 @@ class Replica:
         room_bytes = size_bytes_max
         with self.lock:
             candidates, end = self._candidate_rows(since, maps)
-            for examined, row in enumerate(candidates):
+            for examined, (number, id, key, source_run, source_number) in enumerate(candidates):
                 if examined == ROWS_MAX:
                     return Changes(rows, up_to, is_complete=False)
-                source = row.source
-                requester_has_it = source is not None and seen.get(source.run, -1) >= source.number
+                requester_has_it = source_run and seen.get(source_run, -1) >= source_number
                 if not requester_has_it:
-                    state, _ = self.maps[row.map].entries[row.key]
-                    room_bytes -= len(row.key) + len(state)
+                    state, _ = self.maps[id].entries[key]
+                    room_bytes -= len(key) + len(state)
                     is_full = room_bytes < 0 and rows  # the first row is included whatever its size
-                    is_coming = source is not None and source.run in coming and row.number > coming[source.run]
+                    is_coming = source_run and source_run in coming and number > coming[source_run]
                     if is_full or is_coming:
                         return Changes(rows, up_to, is_complete=False)
-                    rows.append(KeyChange(row.map, row.key, state))
-                up_to = row.number
+                    rows.append(KeyChange(id, key, state))
+                up_to = number
             return Changes(rows, end, is_complete=end == self.log.last)
 
     def _candidate_rows(self, since: int, maps: Collection[bytes]) -> tuple[Iterable[Row], int]:
@@ -338,10 +339,13 @@ class Replica:
         """
         accepted = 0
         for id, key, state in rows:
-            with self.lock, suppress(RemoteProtocolError):  # raised for a malformed map id or state
-                contents = self._get_or_create_map(id)
-                old, _ = contents.entries.get(key, _ABSENT)
-                new = contents.strategy.merge(old, state)
+            with self.lock:
+                try:
+                    contents = self._get_or_create_map(id)
+                    old, _ = contents.entries.get(key, _ABSENT)
+                    new = contents.strategy.merge(old, state)
+                except RemoteProtocolError:  # a malformed map id or state
+                    continue
                 if peer_states is not None:
                     peer_states.setdefault(id, {})[key] = old if old == state else state  # `old` costs no memory
                 if new != old:
@@ -402,13 +406,13 @@ class Replica:
         up_to = since
         room_bytes = size_bytes_max
         with self.lock:
-            for row in self.log.after(since):
+            for number, id, key, _, _ in self.log.after(since):
                 if room_bytes < 0:
                     return rows, up_to, False
-                state, _ = self.maps[row.map].entries[row.key]
-                room_bytes -= _size_of(row.key, state)
-                rows.append((row.map, row.key, row.number, state))
-                up_to = row.number
+                state, _ = self.maps[id].entries[key]
+                room_bytes -= _size_of(key, state)
+                rows.append((id, key, number, state))
+                up_to = number
             return rows, self.log.last, True
 
     def restore(self, rows: Iterable[NumberedState], past: Mapping[int, int]) -> None:
@@ -527,7 +531,7 @@ class Replica:
     def _forget_key(self, contents: Contents, key: bytes) -> None:
         state, number = contents.entries.pop(key)
         self.log.drop(number)
-        self._subtract_from_totals(contents, key, state)
+        self._remove_tombstone(contents, key, state)
 
     # -- storing states --------------------------------------------------------------------------------------
 
@@ -552,7 +556,7 @@ class Replica:
         if old_number:
             self.log.drop(old_number)
         number = self.log.append(contents.id, key, source)
-        if self._is_expired_else_set_timer(contents, key, new, number):
+        if contents.strategy.ttl_ms(new) and self._is_expired_else_set_timer(contents, key, new, number):
             new = contents.strategy.tombstone_of(new)
         self._store(contents, key, new, number)
         return number
@@ -560,51 +564,41 @@ class Replica:
     def _store(self, contents: Contents, key: bytes, new: bytes, number: int) -> None:
         """Store a new state for `key` without logging it, notify the watchers, and update the totals."""
         old, _ = contents.entries.get(key, _ABSENT)
+        was_live = contents.strategy.is_live(old)
+        is_live = contents.strategy.is_live(new)
         # A deletion of a missing key changes nothing that a watch could report.
-        if contents.watchers and new != old and (contents.live(key) or contents.strategy.is_live(new)):
+        if contents.watchers and new != old and (was_live or is_live):
             for watcher in contents.watchers:
                 watcher.changed(key, old)
-        contents.listed_keys.add(key)
+        if is_live:
+            contents.listed_keys.add(key)
         contents.entries[key] = new, number
-        was_live = self._subtract_from_totals(contents, key, old) if old else False
-        is_live = self._add_to_totals(contents, key, new, self.log.last)
+        live_growth = (_size_of(key, new) if is_live else 0) - (_size_of(key, old) if was_live else 0)
+        contents.live_bytes += live_growth
+        self.live_bytes += live_growth
+        contents.count += is_live - was_live
+        if old and not was_live:
+            self._remove_tombstone(contents, key, old)
         if not is_live:
+            self._add_tombstone(contents, key, new, self.log.last)
             contents.unlist(key)
-        if is_live and not was_live:
-            contents.count += 1
-        elif was_live and not is_live:
-            contents.count -= 1
 
-    def _add_to_totals(self, contents: Contents, key: bytes, state: bytes, last_number: int) -> bool:
-        """
-        Add `state` to the memory totals, and return True if it is live.
-
-        If it is a tombstone, also queue it to be forgotten once `forget` is called with `last_number` or higher.
-        """
+    def _add_tombstone(self, contents: Contents, key: bytes, state: bytes, last_number: int) -> None:
+        """Count a tombstone's memory, and queue it to be forgotten once `forget` reaches `last_number`."""
         size = _size_of(key, state)
-        if contents.strategy.is_live(state):
-            contents.live_bytes += size
-            self.live_bytes += size
-            return True
         contents.deleted_bytes += size
         self.deleted_bytes += size
         self._tombstones[contents.id, key] = last_number
         if (live_until_ms := contents.strategy.live_until_ms(state)) < FOREVER_MS:
             self._expiring_tombstones[contents.id, key] = live_until_ms
-        return False
 
-    def _subtract_from_totals(self, contents: Contents, key: bytes, state: bytes) -> bool:
-        """Subtract `state` from the memory totals, reversing `_add_to_totals`. Return True if the key was live."""
+    def _remove_tombstone(self, contents: Contents, key: bytes, state: bytes) -> None:
+        """Reverse `_add_tombstone`."""
         size = _size_of(key, state)
-        if contents.strategy.is_live(state):
-            contents.live_bytes -= size
-            self.live_bytes -= size
-            return True
         contents.deleted_bytes -= size
         self.deleted_bytes -= size
         del self._tombstones[contents.id, key]
         self._expiring_tombstones.pop((contents.id, key), None)
-        return False
 
     # -- repair after a signal -------------------------------------------------------------------------------
 
@@ -650,8 +644,13 @@ class Replica:
             self.log.last = max(self.log.last, old_number - 1)  # the key keeps its number, unless that is taken
             number = self.log.append(id, key)
             contents.entries[key] = state, number
-            is_live = self._add_to_totals(contents, key, state, old_last)
-            if is_live and self._is_expired_else_set_timer(contents, key, state, number):
+            if not contents.strategy.is_live(state):
+                self._add_tombstone(contents, key, state, old_last)
+                continue
+            size = _size_of(key, state)
+            contents.live_bytes += size
+            self.live_bytes += size
+            if self._is_expired_else_set_timer(contents, key, state, number):
                 # The value has already expired. A timer for time 0 makes the next call of `expire` remove it.
                 contents.timer_times_ms[key] = 0
                 heapq.heappush(self._timers, (0, id, key, number))
@@ -721,5 +720,5 @@ def _rows_of(maps: Iterable[Contents]) -> list[Row]:
     """Return a row for each key of `maps`, in the order of their last changes, without using the log."""
     rows = []
     for contents in maps:
-        rows += [Row(number, contents.id, key, None) for key, (_, number) in contents.entries.items()]
+        rows += [(number, contents.id, key, 0, 0) for key, (_, number) in contents.entries.items()]
     return sorted(rows)

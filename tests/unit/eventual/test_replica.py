@@ -73,7 +73,7 @@ def test_the_log_has_each_key_once_with_its_latest_change(keys: list[int], since
             log.drop(numbers[key])
         numbers[key] = log.append(b"map", bytes([key]))
     expected = sorted((number, bytes([key])) for key, number in numbers.items() if number > since)
-    assert [(row.number, row.key) for row in log.after(since)] == expected
+    assert [(number, key) for number, _, key, *_ in log.after(since)] == expected
 
 
 def test_the_log_does_not_grow_with_the_number_of_changes() -> None:
@@ -85,7 +85,7 @@ def test_the_log_does_not_grow_with_the_number_of_changes() -> None:
         if last:
             log.drop(last)
         last = log.append(b"map", b"changes")
-    assert [row.number for row in log.after(0)] == [*stays, last]
+    assert [number for number, *_ in log.after(0)] == [*stays, last]
     assert sum(len(segment.keys) for segment in log._segments) <= 2 * SEGMENT_ROWS
 
 
@@ -95,7 +95,7 @@ def test_dropping_rows_from_full_segments_keeps_all_other_rows() -> None:
     for number in range(10, 2 * SEGMENT_ROWS + 10):
         log.drop(number)
         del rows[number]
-    assert [(row.number, row.key) for row in log.after(0)] == list(rows.items())
+    assert [(number, key) for number, _, key, *_ in log.after(0)] == list(rows.items())
 
 
 def test_only_new_changes_are_sent_and_none_is_echoed_to_its_source() -> None:
