@@ -26,6 +26,7 @@ import sqlite3
 import struct
 from collections.abc import Mapping
 from contextlib import ExitStack, closing, suppress
+from itertools import batched, starmap
 from typing import Any, Final
 from zlib import crc32
 
@@ -40,6 +41,7 @@ __all__ = ["Database"]
 
 VERSION: Final = 1
 COPY_SIZE_BYTES: Final = 1 << 20
+LOOKUP_KEYS_MAX: Final = 32  # per statement; each number of keys has a cached statement, which keeps its last keys
 
 # The errors that indicate damaged content. Others, such as a full disk, imply nothing about the file.
 _DAMAGE_CODES: Final = (sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_READONLY)
@@ -176,17 +178,16 @@ class Database:
     def _change(self, changes: Mapping[bytes, bytes | None]) -> int:
         """Begin a transaction, apply `changes` without committing, and return the updated commit count."""
         execute = self._connection.execute
-        difference = 0  # the change in the sum of the rows' checksums
+        stored = [(key, value) for key, value in changes.items() if value is not None]
+        deleted = [(key,) for key, value in changes.items() if value is None]
+        difference = sum(starmap(_checksum, stored))  # the change in the sum of the rows' checksums
         execute("BEGIN")
-        for key, value in changes.items():
-            old_rows = execute("SELECT value FROM items WHERE key=?", (key,)).fetchall()  # none if the key is new
-            for (old_value,) in old_rows:
-                difference -= _checksum(key, old_value)
-            if value is None:
-                execute("DELETE FROM items WHERE key=?", (key,))
-            else:
-                execute("INSERT OR REPLACE INTO items VALUES (?, ?)", (key, value))
-                difference += _checksum(key, value)
+        for keys in batched(changes, LOOKUP_KEYS_MAX, strict=False):
+            placeholders = ",".join("?" * len(keys))
+            old_rows = execute(f"SELECT key, value FROM items WHERE key IN ({placeholders})", keys)
+            difference -= sum(starmap(_checksum, old_rows))
+        self._connection.executemany("DELETE FROM items WHERE key=?", deleted)
+        self._connection.executemany("INSERT OR REPLACE INTO items VALUES (?, ?)", stored)
         # The stored checksum includes the number of commits, so it grows by 1 as well as by `difference`.
         execute("UPDATE summary SET commits = commits + 1, checksum = checksum + 1 + ?", (difference,))
         return int(execute("SELECT commits FROM summary").fetchone()[0])

@@ -13,7 +13,10 @@ __all__ = ["Causal", "sort_key"]
 
 # A write is identified by the two fields of its `Stamp`: its run and its time.
 _Seen: TypeAlias = dict[int, int]  # run -> time of its latest write
-_Values: TypeAlias = dict[tuple[int, int], bytes]  # (run, time) of a write -> its value
+_Write: TypeAlias = list[Any]  # a row of the table of values, as it is decoded: [run, time, value]
+_WritesByStamp: TypeAlias = dict[tuple[int, int], _Write]
+
+_RUN, _TIME, _VALUE = range(3)
 
 # The column types of the two tables in an encoded state: (run, time) for `seen`, and (run, time, value) for `values`.
 _CAUSAL_TABLES: Final = ((int, int), (int, int, bytes))
@@ -49,10 +52,12 @@ class Causal(Strategy):
             return local
         seen, values = _decode(local)
         other_seen, other_values = _decode(received)
-        merged = _not_removed(values, other_seen, other_values) | _not_removed(other_values, seen, values)
+        writes = _by_stamp(values)
+        other_writes = _by_stamp(other_values)
+        merged = _not_removed(writes, other_seen, other_writes) | _not_removed(other_writes, seen, writes)
         for run, time in other_seen.items():
             seen[run] = max(time, seen.get(run, 0))
-        return _encode(seen, merged)
+        return _encode(seen, merged.values())
 
     def is_live(self, state: bytes) -> bool:
         _, values = _decode(state)
@@ -66,14 +71,13 @@ class Causal(Strategy):
     def tombstone_of(self, state: bytes) -> bytes:
         """Return `state` without its values. It keeps `seen`, so a merge removes them from other replicas too."""
         seen, _ = _decode(state)
-        return _encode(seen, {})
+        return _encode(seen, [])
 
     def sweep(self, local: bytes, peers: bytes, before: int) -> bytes:
         seen, values = _decode(local)
         _, peers_values = _decode(peers)
-        kept = {
-            (run, time): value for (run, time), value in values.items() if time >= before or (run, time) in peers_values
-        }
+        peers_writes = _by_stamp(peers_values)
+        kept = [[run, time, value] for run, time, value in values if time >= before or (run, time) in peers_writes]
         return _encode(seen, kept)
 
     def put(self, state: bytes, new: Sequence[bytes], stamp: Stamp) -> bytes:
@@ -84,26 +88,25 @@ class Causal(Strategy):
         """
         seen, values = _decode(state)
         if self._choose is not None:
-            winner = self._choose([*new, *values.values()])
-            if winner in values.values():
+            old = [value for _, _, value in values]
+            if self._choose([*new, *old]) in old:
                 return state
         # Values are stored by (run, time), so each needs its own time. They count down from `last_time` to the stamp's.
         last_time = stamp.time + len(new) - 1
-        new_values = {(stamp.run, last_time - offset): value for offset, value in enumerate(new)}
+        new_values = [[stamp.run, last_time - offset, value] for offset, value in enumerate(new)]
         seen[stamp.run] = last_time
         return _encode(seen, new_values)
 
     def add(self, state: bytes, value: bytes, stamp: Stamp) -> bytes:
         """Return `state` with `value` added. If `value` is already present, the new write replaces the old one."""
-        seen, values = _decode(self.discard(state, value))
+        seen, values = _decode(state)
         seen[stamp.run] = stamp.time
-        values[stamp.run, stamp.time] = value
-        return _encode(seen, values)
+        return _encode(seen, [*_without(values, value), [stamp.run, stamp.time, value]])
 
     def discard(self, state: bytes, value: bytes) -> bytes:
         """Return `state` with `value` removed, if it is present."""
         seen, values = _decode(state)
-        return _encode(seen, {write: old for write, old in values.items() if old != value})
+        return _encode(seen, _without(values, value))
 
     def values(self, state: bytes) -> list[bytes]:
         """
@@ -112,32 +115,39 @@ class Causal(Strategy):
         The "max" and "min" strategies return only the winner.
         """
         _, values = _decode(state)
-        distinct = sorted(set(values.values()))
+        distinct = sorted({value for _, _, value in values})
         if self._choose is not None and distinct:
             return [self._choose(distinct)]
         return distinct
 
 
-def _not_removed(values: _Values, other_seen: _Seen, other_values: _Values) -> _Values:
-    """Return the `values` that the other side of a merge has not removed: it still has them, or has never seen them."""
+def _without(values: Iterable[_Write], value: bytes) -> list[_Write]:
+    return [write for write in values if write[_VALUE] != value]
+
+
+def _by_stamp(values: Iterable[_Write]) -> _WritesByStamp:
+    return {(write[_RUN], write[_TIME]): write for write in values}
+
+
+def _not_removed(writes: _WritesByStamp, other_seen: _Seen, other_writes: _WritesByStamp) -> _WritesByStamp:
+    """Return the `writes` that the other side of a merge has not removed: it still has them, or has never seen them."""
     return {
-        (run, time): value
-        for (run, time), value in values.items()
-        if (run, time) in other_values or time > other_seen.get(run, 0)
+        stamp: write
+        for stamp, write in writes.items()
+        if stamp in other_writes or write[_TIME] > other_seen.get(write[_RUN], 0)
     }
 
 
-def _encode(seen: _Seen, values: _Values) -> bytes:
-    seen_rows = [[run, time] for run, time in sorted(seen.items())]
-    value_rows = [[run, time, value] for (run, time), value in sorted(values.items())]
-    return cbor.encode([seen_rows, value_rows])
+def _encode(seen: _Seen, values: Iterable[_Write]) -> bytes:
+    return cbor.encode([sorted(seen.items()), sorted(values)])
 
 
-def _decode(state: bytes) -> tuple[_Seen, _Values]:
+def _decode(state: bytes) -> tuple[_Seen, Sequence[_Write]]:
+    """Return the two parts of a state. The values are shared with a cache, so they must not be modified."""
     if not state:
-        return {}, {}
-    seen, rows = decode_tables(state, _CAUSAL_TABLES)
-    return dict(seen), {(run, time): value for run, time, value in rows}
+        return {}, []
+    seen, values = decode_tables(state, _CAUSAL_TABLES)
+    return dict(seen), values
 
 
 def sort_key(value: bytes) -> tuple[int, Any, bytes]:

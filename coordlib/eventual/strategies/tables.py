@@ -31,4 +31,9 @@ def decode_tables(state: bytes, tables: tuple[tuple[type, ...], ...]) -> Any:
 def _is_table(rows: Any, column_types: tuple[type, ...]) -> bool:
     if type(rows) is not list:
         return False
-    return all(type(row) is list and tuple(map(type, row)) == column_types for row in rows)
+    if not rows:
+        return True
+    if set(map(type, rows)) != {list} or set(map(len, rows)) != {len(column_types)}:
+        return False
+    # Checking whole columns is several times faster than checking each row.
+    return all({type(row[index]) for row in rows} == {kind} for index, kind in enumerate(column_types))
