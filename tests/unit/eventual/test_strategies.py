@@ -196,6 +196,20 @@ def test_a_malformed_state_is_refused(strategy: Strategy, bad: bytes) -> None:
         strategy.merge(b"", bad)
 
 
+@pytest.mark.parametrize("row", [[1, 2], [1, 2, b"", 3], [1, True, b""], [1, 2, "text"], b"abc", {1: 0, 2: 0, b"": 0}])
+def test_a_set_is_refused_if_a_single_row_is_malformed(row: object) -> None:
+    with pytest.raises(RemoteProtocolError):
+        BY_NAME["set"].merge(b"", cbor.encode([[[1, 2]], [[1, 1, b"valid"], row]]))
+
+
+def test_the_tables_of_a_set_are_stored_in_the_order_of_their_stamps() -> None:
+    """Replicas compare states as bytes, including those of other versions."""
+    strategy, state = Causal("set"), b""
+    for value, time, run in (b"a", 1, 9), (b"b", 2, 5), (b"c", 3, 9), (b"d", 4, 5), (b"a", 5, 7):
+        state = strategy.add(state, value, Stamp(time, run))
+    assert state == cbor.encode([[[5, 4], [7, 5], [9, 3]], [[5, 2, b"b"], [5, 4, b"d"], [7, 5, b"a"], [9, 3, b"c"]]])
+
+
 def test_a_counter_grows_by_31_bytes_for_each_process_that_adds_to_it() -> None:
     """docs/guide/consistency.md quotes the figure of 31 bytes."""
     counter, state = CounterStrategy(), b""

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from coordlib.errors import StorageCorrupt, StorageFailed
+from coordlib.storage.database import LOOKUP_KEYS_MAX
 from coordlib.storage.eventual import EventualFile
 from coordlib.testing.disk import SimulatedFileSystem
 from tests.support.forking import in_child
@@ -35,6 +36,18 @@ def test_states_are_loaded_in_the_order_of_their_change_numbers(tmp_path: Path) 
     file.write([(b"m", b"a", 4, b"new")], [(b"m", b"gone"), (b"m", b"never there")], b"second")
     file.close()
     assert contents(tmp_path) == ([(b"m", b"b", 2, b"b"), (b"m", b"a", 4, b"new")], b"second")
+
+
+def test_a_large_batch_adds_replaces_and_deletes_keys(tmp_path: Path) -> None:
+    """Loading verifies the checksum, which is only right if the write has looked up every old value."""
+    keys = [b"%d" % number for number in range(6 * LOOKUP_KEYS_MAX + 1)]
+    old = [(b"m", key, number, b"old") for number, key in enumerate(keys[::2])]
+    new = [(b"m", key, number, b"new") for number, key in enumerate(keys) if number % 3]
+    with closing(open_file(tmp_path)) as file:
+        file.load()
+        file.write(old, [], b"")
+        file.write(new, [(b"m", key) for key in keys[::3]], b"")
+    assert contents(tmp_path) == (new, b"")
 
 
 def test_a_new_file_is_created_without_the_table_name_that_old_versions_of_sqlite_lack(

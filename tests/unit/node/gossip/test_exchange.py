@@ -420,6 +420,55 @@ def test_each_flush_has_its_own_deadline() -> None:
     assert second.error is third.error is error
 
 
+def send_query(node: Node, source: Source, has: int) -> None:
+    """Send the node a query like `Node.receive_query`, but without letting time pass."""
+    node.gossip.receive(source, GossipQuery(1, 1000, run_of(source), Place(1, has), (), ()), node.now)
+
+
+def test_a_client_reports_a_flush_without_waiting_for_more_changes() -> None:
+    node = Node(is_member=False)
+    send_query(node, "b", has=1)
+    assert not node.replies.pop("b").is_flushing
+    node.gossip.flush(Request(RequestKind.FLUSH, b"", 1000, sequence=2), node.now)
+    send_query(node, "b", has=2)
+    assert node.replies["b"].is_flushing
+
+
+def flush_from_client(node: Node, key: str, place: Place) -> None:
+    node.receive_reply(b"client", key, since=place, is_flushing=True)
+    node.run(0)
+    node.save()
+    node.run(0)
+
+
+@pytest.mark.parametrize("is_query_late", [False, True])
+def test_a_member_confirms_a_flush_without_waiting_for_more_changes(is_query_late: bool) -> None:
+    node = Node(saved=SavedMaps((), b""))
+    node.save()
+    send_query(node, b"client", has=1)  # the reply begins a batch
+    del node.replies[b"client"]
+    if not is_query_late:
+        send_query(node, b"client", has=2)
+    flush_from_client(node, "v", Place(3, 1))
+    if is_query_late:
+        send_query(node, b"client", has=2)
+    assert node.replies[b"client"].safe == Place(3, 1)
+
+
+def test_a_series_of_flushes_reaches_the_other_peers_in_batches() -> None:
+    node = Node(saved=SavedMaps((), b""))
+    node.save()
+    send_query(node, "a", has=1)  # the reply begins a batch
+    del node.replies["a"]
+    send_query(node, "a", has=2)
+    for number in range(BATCH_MS):
+        send_query(node, b"client", has=node.replica.log.last)
+        flush_from_client(node, chr(ord("a") + number), Place(3, number + 1))
+        assert "a" not in node.replies
+        node.run(1)
+    assert len(node.replies["a"].changes) == BATCH_MS
+
+
 def test_a_member_saves_only_new_changes_and_saves_early_only_for_a_flush() -> None:
     node = Node(saved=SavedMaps((), b""))
     node.save()
