@@ -8,7 +8,7 @@ import stat
 import sys
 from typing import BinaryIO
 
-from coordlib.api.admin.admin import stream_gen
+from coordlib.api.admin.admin import Admin, stream_gen
 from coordlib.cli.client import Client
 from coordlib.cli.files import STDERR, STDOUT, names_descriptor, reporting_file_errors
 from coordlib.cli.options import ENVIRONMENT_HELP, add_connection_options
@@ -33,7 +33,7 @@ def run(arguments: argparse.Namespace) -> int:
     if file is None:
         with Client(arguments) as client:
             try:
-                revision = client.cluster.admin.backup(arguments.file)
+                revision = Admin(client.node).backup(arguments.file)
             except FileExistsError as error:  # the backup was written, but under another name
                 raise UsageError(str(error)) from error
             summary = _summarize(client, revision, os.path.getsize(arguments.file))
@@ -41,8 +41,7 @@ def run(arguments: argparse.Namespace) -> int:
     else:
         with file, Client(arguments) as client:
             stream = BackupStream(file)
-            node = client.cluster._node
-            revision = node.run(stream_gen(node, stream))
+            revision = client.node.run(stream_gen(client.node, stream))
             summary = _summarize(client, revision, stream.size_bytes)
         show_error(f"the backup has {summary}")  # standard output may carry the backup
     return 0

@@ -1,8 +1,11 @@
 """
-The client used by commands that read or change replicated state, and helpers for formatting tables.
+The client used by commands that read or change replicated state.
 
 A command normally connects to members that are already running. The exception is the setting `local_dir`, which keeps a
 cluster of one member in a directory, for development. The command then starts that member if no other process has.
+
+The client has no `Cluster`, because that class imports every feature, which takes far longer than most commands run. A
+command imports the classes that it needs, such as `Map`, and passes them the client's `node`.
 """
 
 from __future__ import annotations
@@ -10,19 +13,17 @@ from __future__ import annotations
 import argparse
 import heapq
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator
 from typing import Any, Final, Self
 
 from coordlib import system
 from coordlib.api.base import ask_gen
-from coordlib.api.cluster.cluster import Cluster
-from coordlib.cli.settings import client_settings, local_member_arguments
-from coordlib.escaping import printable
+from coordlib.api.cluster.node_factories import client_node
+from coordlib.cli.settings import client_settings, local_member
 from coordlib.operations.request import Destination
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["PAGE", "Client", "format_records", "format_table", "local_member"]
+__all__ = ["PAGE", "Client"]
 
 PAGE: Final = 500
 """The number of rows that each query of a paginated listing requests."""
@@ -37,34 +38,33 @@ class Client:
     """A context manager that connects to the cluster specified by a command's arguments."""
 
     def __init__(self, arguments: argparse.Namespace) -> None:
-        member = local_member_arguments(arguments)
+        member = local_member(arguments)
         if member is None:
             name = f"{arguments.command}-{system.host_name()}.{os.getpid()}"
-            self.cluster = Cluster._from_client_settings(client_settings(arguments, name))
+            self.node = client_node(client_settings(arguments, name))
         else:
             # With `local_dir`, start the member as `connect` does, because no other process may be running it.
-            self.cluster = Cluster(**member)
-        self._node = self.cluster._node
+            self.node = member._node
 
     def __enter__(self) -> Self:
-        self.cluster.start()
+        self.node.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.cluster.close()
+        self.node.close()
 
     @property
     def shards(self) -> range:
         """The indexes of all shards. A request without a destination goes to shard 0."""
-        return range(len(self._node.shards))
+        return range(len(self.node.shards))
 
     def query(self, body: bytes, to: Destination = None) -> Any:
         """Send a query and return its decoded reply."""
-        return self._node.run(ask_gen(self._node, RequestKind.QUERY, body, to=to))
+        return self.node.run(ask_gen(self.node, RequestKind.QUERY, body, to=to))
 
     def command(self, body: bytes, to: Destination = None) -> Any:
         """Send a command and return its decoded reply."""
-        return self._node.run(ask_gen(self._node, RequestKind.COMMAND, body, to=to))
+        return self.node.run(ask_gen(self.node, RequestKind.COMMAND, body, to=to))
 
     def rows(
         self,
@@ -95,27 +95,3 @@ class Client:
         """Yield the rows of a state machine's query, such as `Maps.listing`, from all shards, in order of name."""
         rows_by_shard = [self.rows(lambda after: listing.encode(after, PAGE), to=shard) for shard in self.shards]
         yield from heapq.merge(*rows_by_shard, key=_first_field)
-
-
-def local_member(arguments: argparse.Namespace) -> AbstractContextManager[object]:
-    """Return a context manager that keeps the member of a `local_dir` running, for commands that only observe it."""
-    member = local_member_arguments(arguments)
-    return nullcontext() if member is None else Cluster(**member)
-
-
-def format_table(rows: Sequence[Sequence[object]]) -> list[str]:
-    """Format `rows` as lines of text with aligned columns. The first row is the header."""
-    text_rows = [[printable(str(cell)) for cell in row] for row in rows]
-    widths = [max(map(len, column)) for column in zip(*text_rows, strict=True)]
-    lines = []
-    for row in text_rows:
-        padded = [cell.ljust(width) for cell, width in zip(row, widths, strict=True)]
-        lines.append("  ".join(padded).rstrip())
-    return lines
-
-
-def format_records(records: Sequence[Mapping[str, object]]) -> list[str]:
-    """Format one or more dicts with the same keys as a table, whose header consists of those keys."""
-    header = list(records[0])
-    rows = [list(record.values()) for record in records]
-    return format_table([header, *rows])

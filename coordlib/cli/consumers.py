@@ -6,6 +6,7 @@ import argparse
 from functools import partial
 from typing import Any
 
+from coordlib.api.admin.admin import Admin
 from coordlib.api.consumers import parked_events
 from coordlib.api.consumers.group_state import GroupKeys, HeldEvent, HoldStatus
 from coordlib.api.consumers.group_types import HandledType, covers, types_by_worker
@@ -40,7 +41,7 @@ def run(arguments: argparse.Namespace) -> int:
     with Client(arguments) as client:
         if arguments.action == "list":
             return _list(arguments, client)
-        keys = GroupKeys(client.cluster._node, arguments.group)
+        keys = GroupKeys(client.node, arguments.group)
         if not any(group.name == keys.name for group in read_groups(_asks(client))):
             raise UsageError(f"there is no consumer group {keys.name!r}. `coordlib consumers list` shows the names")
         if arguments.action == "retire":
@@ -118,7 +119,7 @@ def _report_missing(keys: GroupKeys, positions: set[int]) -> int:
 
 
 def _retire(arguments: argparse.Namespace, client: Client) -> int:
-    if client.cluster.admin.retire_event_type(arguments.group, arguments.type):
+    if Admin(client.node).retire_event_type(arguments.group, arguments.type):
         return 0
     show_error(f"coordlib consumers: the group {arguments.group!r} does not wait for events of type {arguments.type!r}")
     return 1

@@ -16,12 +16,13 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Callable
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
+from coordlib.api.cluster.cluster import Cluster
 from coordlib.api.ids.windows import WINDOW_MS_MAX, layout_of
 from coordlib.cli.client import PAGE, Client
-from coordlib.cli.options import add_actions, add_restore_options
+from coordlib.cli.options import add_actions, add_restore_options, time_ms
 from coordlib.cli.output import show
 from coordlib.errors import KeyMissing, UsageError
 from coordlib.ids import (
@@ -40,12 +41,11 @@ from coordlib.machine.id_replies import GeneratorReport, GeneratorRow
 from coordlib.machine.ids import IdWindows
 from coordlib.node.loop import wall_ms
 
-__all__ = ["FORMS", "add_arguments", "run", "time_ms"]
+__all__ = ["FORMS", "add_arguments", "run"]
 
 BLOCK: Final = 1000  # the maximum number of ids that are generated and printed at a time
 ROUNDING_MS: Final = 60_000
 """A margin for the floor, because windows are rounded to their layout's time unit, which is at most 10 seconds."""
-_UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def _from_decimal(text: str) -> int:
@@ -115,7 +115,7 @@ def _inspect(arguments: argparse.Namespace) -> int:
         layout = _replicated_layout(client, arguments.name)
         if layout is None:
             raise KeyMissing(f"the cluster has no generator called {arguments.name!r}")
-        show(client.cluster.ids(arguments.name, layout=layout).inspect(number))
+        show(Cluster._of(client.node).ids(arguments.name, layout=layout).inspect(number))
     return 0
 
 
@@ -126,7 +126,7 @@ def _mint(arguments: argparse.Namespace) -> int:
     name = "default" if arguments.name is None else arguments.name
     with Client(arguments) as client:
         layout = _preset(arguments) or _replicated_layout(client, name)
-        ids = client.cluster.ids(name, layout=layout)
+        ids = Cluster._of(client.node).ids(name, layout=layout)
         # `mint_many` limits its count, so ask for no more than the ids that fit into one time unit of the layout.
         size = min(BLOCK, ids.layout.sequences)
         for done in range(0, arguments.count, size):
@@ -160,27 +160,6 @@ def _skip(arguments: argparse.Namespace) -> int:
         "minted since the restore"
     )
     return 0
-
-
-def time_ms(text: str) -> int:
-    """
-    Parse a time given as milliseconds since 1970 or in ISO 8601 format, and return it as milliseconds since 1970.
-
-    Raises:
-        UsageError: The text is in neither format.
-    """
-    if text.isascii() and text.isdigit():
-        return int(text)
-    try:
-        time = datetime.fromisoformat(text)
-    except ValueError:
-        time = None
-    if time is None or time.tzinfo is None or time < _UNIX_EPOCH:
-        raise UsageError(
-            f"--not-before must be milliseconds since 1970 or a time like 2026-01-31T23:59:59.999Z, not {text!r}"
-        )
-    # The division drops any fraction of a millisecond. Add 1, so that the result is never earlier than `time`.
-    return (time - _UNIX_EPOCH) // timedelta(milliseconds=1) + 1
 
 
 class _ClusterClock(NamedTuple):

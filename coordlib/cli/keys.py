@@ -23,14 +23,14 @@ import os
 import stat
 import tempfile
 from collections.abc import Sequence
+from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from coordlib import system
-from coordlib.cli.client import format_table, local_member
 from coordlib.cli.options import ENVIRONMENT_HELP, add_actions, add_setting_options
-from coordlib.cli.output import show
-from coordlib.cli.settings import client_settings
+from coordlib.cli.output import format_table, show
+from coordlib.cli.settings import client_settings, local_member
 from coordlib.config.durations import parse_with_units
 from coordlib.config.model import ClientSettings, check_name, check_secrets
 from coordlib.config.sources import load_secret, secret_in
@@ -158,7 +158,7 @@ def _secret_ids(settings: ClientSettings, *, is_client: bool) -> list[str]:
 
 
 def _take_surveys(arguments: argparse.Namespace, settings: ClientSettings) -> list[Survey]:
-    with local_member(arguments), MonitoringClient(settings) as observer:
+    with local_member(arguments) or nullcontext(), MonitoringClient(settings) as observer:
         return observer.surveys()
 
 

@@ -11,9 +11,11 @@ from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.spec import lock_spec
 from coordlib.api.routing import shard_for
 from coordlib.cli import locks_run
-from coordlib.cli.client import Client, format_records
+from coordlib.cli.client import Client
 from coordlib.cli.options import ENVIRONMENT_HELP, add_actions
-from coordlib.cli.output import show
+from coordlib.cli.output import format_records, show
+from coordlib.monitoring.lock_listing import LockSummary
+from coordlib.system import fork
 
 __all__ = ["add_arguments", "run"]
 
@@ -57,7 +59,7 @@ def _list(arguments: argparse.Namespace, client: Client) -> None:
             "waiters": lock.waiters,
             "held_seconds": lock.held_seconds,
         }
-        for lock in client.cluster.admin.locks(arguments.prefix)
+        for lock in _held_locks(client, arguments.prefix)
     ]
     if arguments.json:
         show(json.dumps(rows))
@@ -65,6 +67,13 @@ def _list(arguments: argparse.Namespace, client: Client) -> None:
         show(*format_records(rows))
     else:
         show("no lock is held")
+
+
+def _held_locks(client: Client, prefix: str) -> list[LockSummary]:
+    with fork.importing:  # only now, because `locks run` shares this module and does not need it
+        from coordlib.api.admin.admin import Admin
+
+    return Admin(client.node).locks(prefix)
 
 
 def _show(arguments: argparse.Namespace, client: Client) -> None:
@@ -95,11 +104,14 @@ def _not_held(client: Client, name: str) -> str:
     The user may have meant one of those. An election uses a lock whose name has a prefix, and a lease is a key in the
     map "coordlib.lease", so neither is found as the lock `name`.
     """
+    with fork.importing:  # as in `_held_locks`
+        from coordlib.api.recipes.leases import Lease
+
     text = f"lock {name!r} is not held"
     election = f"coordlib.election.{name}"
-    if any(lock.name == election for lock in client.cluster.admin.locks()):
+    if any(lock.name == election for lock in _held_locks(client, "")):
         text += f". To depose the leader of the election {name!r}, break {election!r}"
-    if client.cluster.lease(name).remaining() is not None:
+    if Lease(client.node, name).remaining() is not None:
         command = f"coordlib maps delete coordlib.lease {shlex.quote(name)}"
         text += f". A lease with this name is held: `{command}` releases it"
     return text
@@ -112,5 +124,5 @@ def _lock(client: Client, name: str) -> Lock:
     Such a lock is on the shard of its object. For example, the shard of "coordlib.election.cron" is chosen by "cron".
     """
     object_name = re.sub(r"^coordlib\.(election|projection)\.", "", name)
-    shard = shard_for(client.cluster._node, object_name)
+    shard = shard_for(client.node, object_name)
     return Lock(lock_spec(shard, name))

@@ -22,10 +22,11 @@ from types import FrameType
 from typing import Final
 
 from coordlib import system
-from coordlib.api.cluster.cluster import Cluster
+from coordlib.api.base import Node
 from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.inspection import describe_holder
 from coordlib.api.locks.lock import Lock
+from coordlib.api.locks.spec import lock_spec
 from coordlib.cli.options import ENVIRONMENT_HELP, add_setting_options, duration
 from coordlib.cli.output import show_error
 from coordlib.cli.standby import StandbyMember
@@ -99,8 +100,8 @@ def run(arguments: argparse.Namespace) -> int:
             command = _Command(guardian, arguments.argv, kill_after_seconds)
             command.handle_signals(signals)
             member = stack.enter_context(closing(StandbyMember(arguments)))
-            with member.connect() as cluster:
-                status = _run_and_report(cluster, command, arguments)
+            with member.connect() as node:
+                status = _run_and_report(node, command, arguments)
             command.stop_forwarding()
             if not command.has_received_stop_signal:
                 member.wait_for_others(arguments.lock)
@@ -109,10 +110,10 @@ def run(arguments: argparse.Namespace) -> int:
         return _fail(error, EXIT_FAILED)
 
 
-def _run_and_report(cluster: Cluster, command: _Command, arguments: argparse.Namespace) -> int:
+def _run_and_report(node: Node, command: _Command, arguments: argparse.Namespace) -> int:
     """Run the command under the lock, report any failure, and return the exit status."""
     try:
-        return _run_locked(cluster, command, arguments)
+        return _run_locked(node, command, arguments)
     except LockTimeout as error:
         return 0 if arguments.skip else _fail(error, EXIT_TIMED_OUT)
     except LockLost as error:
@@ -121,10 +122,10 @@ def _run_and_report(cluster: Cluster, command: _Command, arguments: argparse.Nam
         return _fail(error, EXIT_FAILED)
 
 
-def _run_locked(cluster: Cluster, command: _Command, arguments: argparse.Namespace) -> int:
+def _run_locked(node: Node, command: _Command, arguments: argparse.Namespace) -> int:
     # If this host is cut off, the command is still stopping when the session expires. The delay keeps the next one out.
     delay_seconds = min(arguments.kill_after, DELAY_MS_MAX / 1000)
-    lock = cluster.lock(arguments.lock, timeout=arguments.wait, delay=delay_seconds)
+    lock = Lock(lock_spec(node, arguments.lock, timeout=arguments.wait, delay=delay_seconds))
     notice = nullcontext() if arguments.skip else _reporting_holder(lock)
     with ExitStack() as stack:
         with notice:

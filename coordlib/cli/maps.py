@@ -48,7 +48,7 @@ def run(arguments: argparse.Namespace) -> int:
         if arguments.map is None:  # only "list" may be given without a map
             print_rows(arguments, _map_rows(client, arguments.prefix or ""), empty="no maps")
             return 0
-        map_: Map[Any, Any] = client.cluster.map(arguments.map)
+        map_: Map[Any, Any] = Map(client.node, arguments.map)
         if arguments.action == "list":
             limit = arguments.count + 1  # from the extra item, `print_rows` can tell that there are more
             items = items_with_prefix(map_, arguments.prefix, limit) if arguments.prefix else map_.items(limit=limit)

@@ -13,9 +13,9 @@ from dataclasses import asdict
 
 from coordlib.api.admin.member_lists import MemberInfo
 from coordlib.api.admin.members import Members
-from coordlib.cli.client import Client, format_table
+from coordlib.cli.client import Client
 from coordlib.cli.options import add_actions, duration
-from coordlib.cli.output import show, show_error
+from coordlib.cli.output import format_table, show, show_error
 from coordlib.config.model import host_of, is_loopback
 from coordlib.errors import CommitTimeout, UsageError
 
@@ -55,11 +55,11 @@ def run(arguments: argparse.Namespace) -> int:
     code = 0
     with Client(arguments) as client:
         try:
-            _change(client.cluster.admin.members, arguments)
+            _change(Members(client.node), arguments)
         except CommitTimeout as error:
             show_error(f"coordlib members: {error}")
             code = 1
-        members = client.cluster.admin.members.list()
+        members = Members(client.node).list()
     if arguments.json:
         show(json.dumps([asdict(member) for member in members]))
         return code

@@ -17,8 +17,7 @@ import time
 from collections.abc import Iterable
 from typing import Any, Final
 
-from coordlib.cli.ids import time_ms
-from coordlib.cli.options import add_setting_options, duration
+from coordlib.cli.options import add_setting_options, duration, time_ms
 from coordlib.cli.output import format_time, show
 from coordlib.cli.settings import member_arguments
 from coordlib.config.model import ClientSettings, Tuning, check_name, check_secrets, milliseconds

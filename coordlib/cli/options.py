@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from coordlib.config.durations import parse_seconds
 from coordlib.config.table import FLAG, SETTINGS, option_of
+from coordlib.errors import UsageError
 
 __all__ = [
     "ENVIRONMENT_HELP",
@@ -17,6 +19,7 @@ __all__ = [
     "add_restore_options",
     "add_setting_options",
     "duration",
+    "time_ms",
 ]
 
 ENVIRONMENT_HELP: Final = (
@@ -26,6 +29,7 @@ ENVIRONMENT_HELP: Final = (
     "SECONDS is a number, or a duration like 500ms or 5m."
 )
 
+_UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _COUNT_LIMIT: Final = 1 << 62  # keeps `-n`, and the count of one more row, within a signed 64-bit integer
 
 
@@ -35,6 +39,27 @@ def duration(text: str) -> float:
         return parse_seconds(text)
     except ValueError as error:
         raise argparse.ArgumentTypeError(error) from None
+
+
+def time_ms(text: str) -> int:
+    """
+    Parse a time given as milliseconds since 1970 or in ISO 8601 format, and return it as milliseconds since 1970.
+
+    Raises:
+        UsageError: The text is in neither format.
+    """
+    if text.isascii() and text.isdigit():
+        return int(text)
+    try:
+        time = datetime.fromisoformat(text)
+    except ValueError:
+        time = None
+    if time is None or time.tzinfo is None or time < _UNIX_EPOCH:
+        raise UsageError(
+            f"--not-before must be milliseconds since 1970 or a time like 2026-01-31T23:59:59.999Z, not {text!r}"
+        )
+    # The division drops any fraction of a millisecond. Add 1, so that the result is never earlier than `time`.
+    return (time - _UNIX_EPOCH) // timedelta(milliseconds=1) + 1
 
 
 def add_actions(parser: argparse.ArgumentParser) -> Callable[..., argparse.ArgumentParser]:

@@ -6,7 +6,7 @@ calls `client_settings`. Two settings need special treatment:
 
 * `log` is the URL of etcd, for a cluster that keeps its Raft log there. A client can look up the members in etcd.
 * `local_dir` stands for all the settings of a cluster with one member, for development. A client command starts that
-  member itself, with the result of `local_member_arguments`.
+  member itself, with `local_member`.
 """
 
 from __future__ import annotations
@@ -22,9 +22,10 @@ from coordlib.errors import ConfigError, StartError
 from coordlib.system import fork
 
 if TYPE_CHECKING:
+    from coordlib.api.cluster.cluster import Cluster
     from coordlib.node.process.stored_cluster import StoredCluster
 
-__all__ = ["START_SECONDS", "client_settings", "local_member_arguments", "member_arguments", "stored_cluster"]
+__all__ = ["START_SECONDS", "client_settings", "has_local_dir", "local_member", "member_arguments", "stored_cluster"]
 
 START_SECONDS: Final = 86_400.0
 """
@@ -72,13 +73,19 @@ def client_settings(arguments: argparse.Namespace, name: str) -> ClientSettings:
     return make_client_settings(values, name)
 
 
-def local_member_arguments(arguments: argparse.Namespace) -> dict[str, Any] | None:
-    """Return the keyword arguments for `Cluster` if the settings include a `local_dir`, or None if they do not."""
-    given = _client_options(arguments)
+def has_local_dir(arguments: argparse.Namespace) -> bool:
     # `load_client` replaces `local_dir` with the settings that it stands for. A client has no `data_dir` otherwise.
-    if "data_dir" not in load_client(given, arguments.config):
+    return "data_dir" in load_client(_client_options(arguments), arguments.config)
+
+
+def local_member(arguments: argparse.Namespace) -> Cluster | None:
+    """Return a cluster object that runs the member of the settings' `local_dir`, or None if they have none."""
+    if not has_local_dir(arguments):
         return None
-    return load_member(given, arguments.config)
+    with fork.importing:
+        from coordlib.api.cluster.cluster import Cluster
+
+    return Cluster(**load_member(_client_options(arguments), arguments.config))
 
 
 def stored_cluster(url: str, cluster: str, secret: object) -> closing[StoredCluster]:

@@ -34,16 +34,17 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from coordlib.api.cluster.cluster import Cluster
+from coordlib.api.cluster.node import ClusterNode
 from coordlib.cli.client import Client
 from coordlib.cli.output import show_error
-from coordlib.cli.settings import START_SECONDS, local_member_arguments, member_arguments
+from coordlib.cli.settings import START_SECONDS, has_local_dir, member_arguments
 from coordlib.config.sources import is_client_mode
 from coordlib.errors import ConfigError, CoordError, StartError
 from coordlib.system import fork
 from coordlib.system.threads import DaemonThread
 
 if TYPE_CHECKING:
+    from coordlib.api.cluster.cluster import Cluster
     from coordlib.api.locks.inspection import Contender
     from coordlib.node.process.directory import MemberDirectory
 
@@ -78,12 +79,6 @@ REPORT_SECONDS: Final = 30.0
 """The interval between the messages that explain a long wait."""
 
 
-class _LendingCluster(Cluster):
-    """A cluster object whose member imposes no memory limit on the cluster."""
-
-    _lends_member = True
-
-
 class StandbyMember:
     """
     This host's member, if the settings describe one, for as long as a command needs it.
@@ -102,34 +97,34 @@ class StandbyMember:
         self._is_kept_by_another_command = False  # if so, that `locks run` waits for the other hosts
         if arguments.endpoints or is_client_mode(arguments.config):
             return  # this host is only a client
-        if local_member_arguments(arguments):
+        if has_local_dir(arguments):
             return  # with `local_dir`, every client keeps the member running anyway
         try:
             self._settings = member_arguments(arguments)
             keeper_settings: dict[str, Any] = self._settings | {"request_timeout": REQUEST_SECONDS}
             # If cluster objects on one host disagree on the member's settings, the newer one wins. Create the keeper
             # now, so that an application that starts later takes precedence over it.
-            self._keeper = _LendingCluster(**keeper_settings)
+            self._keeper = _lending_cluster(keeper_settings)
         except ConfigError as error:
             self._problem = error.message  # not fatal, because a client needs none of these settings
 
     @contextmanager
-    def connect(self) -> Iterator[Cluster]:
+    def connect(self) -> Iterator[ClusterNode]:
         """
-        Provide a started cluster object for the `with` block, and start the member if nothing else runs it.
+        Provide a started node for the `with` block, and start the member if nothing else runs it.
 
         Raises:
             CoordError: The settings are invalid, the cluster did not answer in time, or a needed member cannot start.
         """
         with ExitStack() as stack:
-            cluster = self._connect_or_cold_start(stack) if self._is_vacant() else self._new_client(stack)
+            node = self._connect_or_cold_start(stack) if self._is_vacant() else self._new_client(stack)
             try:
-                cluster.start()
+                node.start()
             except StartError as error:
                 if self._problem:
                     error.extend_message(f"This host's member was not started: {self._problem}")
                 raise
-            yield cluster
+            yield node
 
     def close(self) -> None:
         self._marks.close()
@@ -161,12 +156,12 @@ class StandbyMember:
             self._problem = str(error)
             return False
 
-    def _new_client(self, stack: ExitStack) -> Cluster:
-        client = Client(self._arguments).cluster
+    def _new_client(self, stack: ExitStack) -> ClusterNode:
+        client = Client(self._arguments).node
         stack.callback(client.close, timeout=CLOSE_SECONDS)
         return client
 
-    def _connect_or_cold_start(self, stack: ExitStack) -> Cluster:
+    def _connect_or_cold_start(self, stack: ExitStack) -> ClusterNode:
         """Return a client if the cluster answers, and start the member as a spare. Otherwise, wait for a quorum."""
         try:
             client = self._new_client(stack)
@@ -176,13 +171,13 @@ class StandbyMember:
             self._start_spare()
             return client
         try:
-            cluster = self._cold_start(stack)
+            node = self._cold_start(stack)
         except CoordError:
             if client.is_ready():  # the cluster was only slow
                 return client
             raise
         client.close(timeout=CLOSE_SECONDS)
-        return cluster
+        return node
 
     def _start_spare(self) -> None:
         """Start the member in the background, provided that it has run in its directory before."""
@@ -195,8 +190,8 @@ class StandbyMember:
             self._mark_directory()
             self._keeper.start(wait=False)
 
-    def _cold_start(self, stack: ExitStack) -> Cluster:
-        """Start the member, wait for a quorum, and return a cluster object that uses this member."""
+    def _cold_start(self, stack: ExitStack) -> ClusterNode:
+        """Start the member, wait for a quorum, and return a node that uses this member."""
         assert self._keeper is not None
         timeout = START_SECONDS
         lock_timeout = self._arguments.wait  # the option --timeout
@@ -204,13 +199,12 @@ class StandbyMember:
             # It also limits the wait for a quorum, but the other hosts always get time to boot.
             timeout = min(max(BOOT_SECONDS, lock_timeout), START_SECONDS)
         self._settings.setdefault("start_timeout", timeout)
-        cluster = _LendingCluster(**self._settings)
-        stack.callback(cluster.close, timeout=CLOSE_SECONDS)
+        node = _lending_cluster(self._settings)._node
+        stack.callback(node.close, timeout=CLOSE_SECONDS)
         progress = _Progress()
 
         def report() -> None:
-            # Ask the node's driver directly. If the start has just failed, `cluster.stats()` would begin another.
-            driver = cluster._node.current_driver
+            driver = node.current_driver  # if the start has just failed, `node.driver` would begin another
             if not driver:
                 return
             if problems := driver.stats().get("problems"):
@@ -218,11 +212,11 @@ class StandbyMember:
 
         self._mark_directory()
         with _repeating(report):
-            cluster.start()
-        self._keeper.start(wait=False)  # so that the member keeps running after `cluster` is closed
+            node.start()
+        self._keeper.start(wait=False)  # so that the member keeps running after `node` is closed
         self._boot_deadline = time.monotonic() + BOOT_SECONDS
         self._is_cold_start = True
-        return cluster
+        return node
 
     def _mark_directory(self) -> None:
         """
@@ -318,7 +312,14 @@ class StandbyMember:
         return others_up >= quorum
 
 
-def _becomes_ready(client: Cluster, seconds: float) -> bool:
+def _lending_cluster(settings: dict[str, Any]) -> Cluster:
+    with fork.importing:  # only a member's host needs it
+        from coordlib.cli.lending import LendingCluster
+
+    return LendingCluster(**settings)
+
+
+def _becomes_ready(client: ClusterNode, seconds: float) -> bool:
     """Return True as soon as `client` is ready, or False if it is not ready after `seconds`."""
     deadline = time.monotonic() + seconds
     while not client.is_ready():

@@ -10,11 +10,11 @@ import argparse
 import json
 import os
 from collections.abc import Sequence
+from contextlib import nullcontext
 
-from coordlib.cli.client import format_table, local_member
 from coordlib.cli.options import ENVIRONMENT_HELP, add_connection_options
-from coordlib.cli.output import show
-from coordlib.cli.settings import client_settings
+from coordlib.cli.output import format_table, show
+from coordlib.cli.settings import client_settings, local_member
 from coordlib.errors import StartError
 from coordlib.monitoring.health import Survey, by_shard, format_rate, headline_of, problems_of
 from coordlib.monitoring.observer import MonitoringClient
@@ -48,10 +48,10 @@ def run(arguments: argparse.Namespace) -> int:
         with fork.importing_extra("rich"):
             from coordlib.cli.watch import watch
 
-        with local_member(arguments):
+        with local_member(arguments) or nullcontext():
             return watch(settings)
     try:
-        with local_member(arguments), MonitoringClient(settings) as observer:
+        with local_member(arguments) or nullcontext(), MonitoringClient(settings) as observer:
             # Ask each endpoint which cluster it belongs to, so that the surveys can report hosts of other clusters.
             observer.check_hosts()
             surveys = observer.surveys()

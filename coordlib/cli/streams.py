@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from coordlib import ANY
+from coordlib.api.cluster.cluster import Cluster
 from coordlib.api.feeds.positions import with_part
 from coordlib.api.streams.events import Event
 from coordlib.cli.client import Client
@@ -67,7 +68,7 @@ def _stream_rows(client: Client, prefix: str) -> Iterator[dict[str, Any]]:
 
 
 def _read(arguments: argparse.Namespace, client: Client) -> None:
-    events = client.cluster.stream(arguments.stream).read(after=arguments.after, backward=arguments.backward)
+    events = Cluster._of(client.node).stream(arguments.stream).read(after=arguments.after, backward=arguments.backward)
     print_rows(arguments, map(_fields, events), empty="no events")
 
 
@@ -77,13 +78,13 @@ def _append(arguments: argparse.Namespace, client: Client) -> None:
     if not isinstance(data, dict):
         raise UsageError(f"the data of an event must be a JSON object. {advice}")
     expected = ANY if arguments.expected is None else arguments.expected
-    stream = client.cluster.stream(arguments.stream)
+    stream = Cluster._of(client.node).stream(arguments.stream)
     appended = stream.append((arguments.type, data), expected=expected)
     show(appended.version)
 
 
 def _follow(arguments: argparse.Namespace, client: Client) -> None:
-    for event in client.cluster.subscribe(after=arguments.after, category=arguments.category):
+    for event in Cluster._of(client.node).subscribe(after=arguments.after, category=arguments.category):
         show(to_json({"stream": event.stream, **_fields(event)}), flush=True)
 
 

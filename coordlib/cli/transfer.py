@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 
+from coordlib.api.admin.admin import Admin
 from coordlib.cli.client import Client
 from coordlib.cli.files import reporting_file_errors
 from coordlib.cli.options import ENVIRONMENT_HELP, add_connection_options
@@ -21,5 +22,5 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 @reporting_file_errors()
 def run(arguments: argparse.Namespace) -> int:
     with Client(arguments) as client:
-        show(f"{client.cluster.admin.transfer_leadership(arguments.member)} leads")
+        show(f"{Admin(client.node).transfer_leadership(arguments.member)} leads")
     return 0

@@ -9,8 +9,7 @@ from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import Any
 
-from coordlib.cli.client import format_table
-from coordlib.cli.output import show, show_error
+from coordlib.cli.output import format_table, show, show_error
 from coordlib.errors import UsageError
 
 __all__ = ["parse_json", "print_rows", "read_argument", "to_json"]

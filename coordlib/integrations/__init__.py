@@ -142,7 +142,7 @@ _ADAPTERS: Final = (
     ("databases.postgresql.psycopg2", ["psycopg2"]),
     ("databases.postgresql.resource", ["psycopg"]),
     ("databases.sqlalchemy.unregistered", ["sqlalchemy"]),
-    ("integrations.callees", ["coordlib"]),
+    ("integrations.callees", ["coordlib.api.cluster.base"]),  # a command without a `Cluster` serves no calls
     ("integrations.starlette.sessions", ["starlette", "sqlalchemy.orm"]),
 )
 

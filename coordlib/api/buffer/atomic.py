@@ -14,10 +14,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from coordlib.api.buffer.write_buffer import WriteBuffer
 from coordlib.operations.request import OpGen, Step
+
+if TYPE_CHECKING:
+    from coordlib.api.buffer.write_buffer import WriteBuffer
 
 __all__ = ["atomic"]
 

@@ -18,10 +18,11 @@ from typing import TYPE_CHECKING, Any, Final
 from coordlib.api.base import Node
 from coordlib.errors import UsageError
 from coordlib.patches.thread_pools import ThreadJob, jobs_of_thread
-from coordlib.txn.work import Work
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
+
+    from coordlib.txn.work import Work
 
 __all__ = ["SubmittedJobs"]
 

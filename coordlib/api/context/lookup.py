@@ -15,12 +15,16 @@ All of these except `live_scope` raise `UsageError` when they first find that th
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from coordlib.api.base import Node
-from coordlib.api.buffer.write_buffer import WriteBuffer
 from coordlib.api.context.scope import Scope, ScopeRole, current_context, innermost_block
 from coordlib.api.routing import root_of
 from coordlib.errors import UsageError
 from coordlib.patches.thread_pools import running_job
+
+if TYPE_CHECKING:
+    from coordlib.api.buffer.write_buffer import WriteBuffer
 
 __all__ = [
     "check_for_escape",

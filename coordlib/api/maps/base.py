@@ -19,7 +19,6 @@ from itertools import starmap
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Unpack
 
 from coordlib.api.base import ABSENT, NOT_GIVEN, Absent, K, Node, Revision, V, ask_gen, encode_name
-from coordlib.api.buffer.write_buffer import WriteBuffer
 from coordlib.api.context.guards import Guard, guard_of
 from coordlib.api.context.lookup import check_for_escape, current_buffer
 from coordlib.api.encoding.codec import CANONICAL, Codec, Span, decode_key, encode_key, key_range
@@ -44,6 +43,7 @@ from coordlib.wire.messages import RequestKind
 __all__ = ["Version", "VersionedValue"]
 
 if TYPE_CHECKING:
+    from coordlib.api.buffer.write_buffer import WriteBuffer
     from coordlib.api.encoding.values import DefaultOrNone
 
 

@@ -89,7 +89,7 @@ class TxClient(Client):
 
     def tag(self) -> bytes:
         """Return the tag that identifies this cluster's branches in a database."""
-        return cluster_tag(self.cluster._node.cluster_uuid)
+        return cluster_tag(self.node.cluster_uuid)
 
     def state(self, gtid: bytes, bqual: bytes | None) -> TxState:
         """Return the state of a transaction. `bqual` is a branch that it has prepared, if the operator knows one."""

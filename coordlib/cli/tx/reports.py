@@ -18,8 +18,8 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from coordlib.cli.client import PAGE, format_records
-from coordlib.cli.output import format_time, show
+from coordlib.cli.client import PAGE
+from coordlib.cli.output import format_records, format_time, show
 from coordlib.cli.tx.client import TxBranch, TxClient, TxState
 from coordlib.cli.tx.texts import ABORT_REASONS, describe_branch, describe_note, describe_outcome, label_of
 from coordlib.errors import UsageError

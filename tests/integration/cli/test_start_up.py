@@ -44,11 +44,29 @@ with coordlib.local() as cluster, cluster.lock("door"):
 assert gc.isenabled() and gc.get_freeze_count() <= frozen
 """
 
-LOCKS_RUN = """
+LIST_IMPORTS = """
 import sys
 from coordlib.cli import main
-assert main(["locks", "run", "door", "--", "true"]) == 0
+assert main() == 0
 print(*sys.modules)
+"""
+
+LATE_IMPORTS = """
+import sys
+from coordlib.api.cluster.node import ClusterNode
+from coordlib.cli import main
+
+loaded = set()
+wait_for_start = ClusterNode.wait_for_start
+
+def record_and_wait(*arguments):
+    loaded.update(sys.modules)
+    ClusterNode.wait_for_start = wait_for_start
+    wait_for_start(*arguments)
+
+ClusterNode.wait_for_start = record_and_wait
+assert main() == 0
+print(*(name for name in sys.modules.keys() - loaded if name.startswith("coordlib")))
 """
 
 
@@ -67,11 +85,27 @@ def test_neither_the_library_nor_a_call_of_main_changes_the_garbage_collector() 
 
 
 @pytest.mark.usefixtures("cluster")
-def test_locks_run_imports_no_other_command_and_no_member_on_a_client(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("command", "unused"),
+    [
+        ("status", ["api"]),
+        ("maps list", ["api.cluster.base", "api.transactions", "api.streams", "api.buffer.write_buffer"]),
+        ("locks run door -- true", ["api.cluster.base", "api.transactions", "api.maps", "cli.status", "cli.maps"]),
+    ],
+)
+def test_a_command_on_a_client_imports_only_the_features_that_it_uses(
+    command: str, unused: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("COORDLIB_MODE", "client")
-    imported = set(output_of(LOCKS_RUN).split())
-    commands = {name.removeprefix("coordlib.cli.") for name in imported if name.startswith("coordlib.cli.")}
-    assert commands == {"app", "client", "locks", "locks_run", "options", "output", "settings", "standby"}
-    assert imported.isdisjoint(
-        {"asyncio", "coordlib.monitoring.health", "coordlib.node.member", "coordlib.node.process"}
-    )
+    imported = set(output_of(LIST_IMPORTS, *command.split()).split())
+    assert "coordlib.node.client.driver" in imported
+    assert imported.isdisjoint(f"coordlib.{name}" for name in [*unused, "node.member", "node.process"])
+    assert "asyncio" not in imported
+
+
+@pytest.mark.usefixtures("cluster")
+@pytest.mark.parametrize("mode", ["client", "member"])
+def test_locks_run_imports_nothing_of_coordlib_once_it_waits(mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """By the time it has the lock, the installed files may belong to another release."""
+    monkeypatch.setenv("COORDLIB_MODE", mode)
+    assert output_of(LATE_IMPORTS, "locks", "run", "door", "--", "true").split() == []
