@@ -41,9 +41,8 @@ from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Final
 
 from coordlib.errors import ConfigError
-from coordlib.frameworks import iterator_attributes, task_detectors, upload_finders, view_detectors
+from coordlib.frameworks import iterator_attributes, task_detectors, upload_finders
 from coordlib.integrations.arguments import ITERATOR_ATTRIBUTES, find_uploads
-from coordlib.integrations.routes import is_new_view
 from coordlib.integrations.tasks import is_task
 from coordlib.system.triggers import (
     CALLBACK,
@@ -68,6 +67,7 @@ if TYPE_CHECKING:
         hypercorn,
         lock_rule,
         orms,
+        routes,
         rq,
         thread_jobs,
         uvicorn,
@@ -150,7 +150,6 @@ _ADAPTERS: Final = (
 def register() -> None:
     """Connect the table to its triggers, without importing or patching anything. `coordlib` calls this once."""
     task_detectors.append(is_task)
-    view_detectors.append(is_new_view)
     iterator_attributes.update(ITERATOR_ATTRIBUTES)
     upload_finders.append(find_uploads)
     for trigger, library, function in TABLE:

@@ -19,6 +19,7 @@ from types import FunctionType
 from typing import Any, Final
 from weakref import WeakSet
 
+from coordlib.frameworks import view_detectors
 from coordlib.patches import Function, Library, PatchSet, When
 
 __all__ = ["FASTAPI_ROUTES", "is_new_view", "watch_flask", "watch_starlette"]
@@ -40,6 +41,9 @@ def is_new_view(target: object) -> bool:
     defined = inspect.unwrap(target)
     bound = getattr(defined, "__globals__", {}).get(target.__name__)
     return type(bound) is not FunctionType or inspect.unwrap(bound) is not defined
+
+
+view_detectors.append(is_new_view)  # no view is known before this module is imported
 
 
 def watch_flask() -> None:
