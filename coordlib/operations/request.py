@@ -111,6 +111,7 @@ class SessionView:
     The state of a session, which the node thread writes and other threads read.
 
     Attributes:
+        owner: The name of the client, which the cluster reports as the owner of this session's locks.
         valid_until_ms: The time, on the node's clock, until which the session is guaranteed to be alive. It never
             decreases.
         grants: The locks held in this session, by the sequence of the command that acquired them. Any thread may add or
@@ -125,14 +126,16 @@ class SessionView:
         "commits",
         "grants",
         "notices",
+        "owner",
         "session_id",
         "state",
         "ttl_ms",
         "valid_until_ms",
     )
 
-    def __init__(self, ttl_ms: int) -> None:
+    def __init__(self, ttl_ms: int, owner: str = "") -> None:
         self.session_id = 0
+        self.owner = owner
         self.ttl_ms = ttl_ms
         self.valid_until_ms = 0
         self.state = SessionState.OPENING

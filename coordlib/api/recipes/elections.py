@@ -127,8 +127,7 @@ class Campaign(Acquisition):
             raise
 
     def _announce_gen(self, token: int, payload: Any) -> OpGen[None]:
-        info = yield from info_gen(self.spec)
-        value = encode_value([info.owner, token, payload])
+        value = encode_value([self.session.owner, token, payload])
         guard = (self.spec.keys[0], token)  # an election's lock has exactly one key
         self._announcement = EphemeralKey(self._candidate.prefix, _ANNOUNCEMENT, value, guard)
         yield from self._announcement.write_gen()

@@ -14,6 +14,7 @@ import pytest
 
 import coordlib
 from coordlib.api.recipes.elections import Campaign
+from coordlib.machine.locks import Locks
 from coordlib.testing import Simulation
 from coordlib.types import Leader
 from tests.support.clusters import LOCAL_OWNER
@@ -37,6 +38,15 @@ def test_one_candidate_leads_and_all_see_it(cluster: coordlib.Cluster) -> None:
     with second as later, pytest.raises(coordlib.LockLost):
         cluster.map("m").put("k", 1, guard=grant)
     assert later.token > grant.token
+
+
+def test_winning_an_election_needs_no_query(cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    election = cluster.election("e")
+    with monkeypatch.context() as patch:
+        patch.setattr(Locks.info, "encode", None)
+        grant = election.campaign()
+    assert grant is not None
+    assert election.leader() == Leader(LOCAL_OWNER, grant.token, None)
 
 
 def test_no_write_accepts_the_missing_grant_of_a_former_leader(cluster: coordlib.Cluster) -> None:
