@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
-from functools import cache
+from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
@@ -63,20 +63,26 @@ def _runs_only(group: Path, module: str) -> bool:
 
 def _own_groups(hierarchy: str) -> list[Path]:
     """Return the directory of this process's group in `hierarchy`, followed by those of its visible ancestors."""
-    with suppress(OSError, ValueError):
-        for line in (_PROC / "self/cgroup").read_text().splitlines():
-            _number, names, path = line.split(":", 2)
-            if hierarchy not in names.split(","):
-                continue
-            # In a container, the mount's root is often a group far down in the hierarchy.
-            for root, mount_point in _mounts(hierarchy):
-                if Path(path).is_relative_to(root):
-                    relative = Path(path).relative_to(root)
-                    return [mount_point / group for group in (relative, *relative.parents)]
+    try:
+        return _groups_in((_PROC / "self/cgroup").read_text(), hierarchy)
+    except OSError, ValueError:
+        return []
+
+
+@lru_cache(maxsize=16)  # a process rarely moves to another group, and the arithmetic of paths is slow
+def _groups_in(listing: str, hierarchy: str) -> list[Path]:
+    for line in listing.splitlines():
+        _number, names, path = line.split(":", 2)
+        if hierarchy not in names.split(","):
+            continue
+        # In a container, the mount's root is often a group far down in the hierarchy.
+        for root, mount_point in _mounts(hierarchy):
+            if Path(path).is_relative_to(root):
+                relative = Path(path).relative_to(root)
+                return [mount_point / group for group in (relative, *relative.parents)]
     return []
 
 
-@cache
 def _mounts(hierarchy: str) -> list[tuple[Path, Path]]:
     """Return the root group and the mount point of each mount of `hierarchy`."""
     mounts = []

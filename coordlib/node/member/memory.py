@@ -47,12 +47,12 @@ class MemoryRoom:
         read_limit: Returns this member's memory limit in bytes, or 0 if it imposes none.
     """
 
-    def __init__(self, profiles: Profiles, read_limit: Callable[[], int], shard_count: int) -> None:
+    def __init__(self, profiles: Profiles, read_limit: Callable[[], int], shard_count: int, now: int) -> None:
         self._profiles = profiles
         self._read_limit = read_limit
         self._shard_count = shard_count
-        self._next_read_ms = 0
-        self.tick(0)
+        self._next_read_ms = now
+        self.tick(now)
 
     def tick(self, now: int) -> None:
         if now >= self._next_read_ms:

@@ -35,9 +35,9 @@ class FakeSystem:
 @pytest.fixture
 def system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeSystem]:
     monkeypatch.setattr(cgroups, "_PROC", tmp_path / "proc")
-    cgroups._mounts.cache_clear()
+    cgroups._groups_in.cache_clear()
     yield FakeSystem(tmp_path)
-    cgroups._mounts.cache_clear()
+    cgroups._groups_in.cache_clear()
 
 
 def test_the_lowest_limit_among_a_group_and_its_ancestors_applies(system: FakeSystem) -> None:
