@@ -32,6 +32,7 @@ class _Format:
         self.name = name
         self.digits = digits
         self.width = width
+        self.weights = [len(digits) ** power for power in reversed(range(width))]  # of each place, from the left
         self.values = {digit: value for value, digit in enumerate(digits)}
         if ignores_case:
             self.values |= {digit.swapcase(): value for value, digit in enumerate(digits)}
@@ -40,11 +41,7 @@ class _Format:
         if isinstance(number, bool) or not isinstance(number, int) or not 0 <= number <= _ID_MAX:
             raise UsageError(f"an id must be an int from 0 to 2**63 - 1, not {number!r}")
         base = len(self.digits)
-        text = []
-        for _ in range(self.width):
-            number, digit = divmod(number, base)
-            text.append(self.digits[digit])
-        return "".join(reversed(text))
+        return "".join([self.digits[number // weight % base] for weight in self.weights])
 
     def parse(self, text: str) -> int:
         if not isinstance(text, str):
@@ -55,14 +52,14 @@ class _Format:
             )
         base = len(self.digits)
         number = 0
-        for place, digit in enumerate(text):
-            value = self.values.get(digit)
-            if value is None:
-                raise UsageError(
-                    f"{text!r} is not the {self.name} text of an id: "
-                    f"{digit!r} at place {place + 1} is not in {self.digits}"
-                )
-            number = number * base + value
+        try:
+            for digit in text:
+                number = number * base + self.values[digit]
+        except KeyError:
+            raise UsageError(
+                f"{text!r} is not the {self.name} text of an id: "
+                f"{digit!r} at place {text.index(digit) + 1} is not in {self.digits}"
+            ) from None
         if number > _ID_MAX:
             raise UsageError(
                 f"{text!r} is not the {self.name} text of an id: the largest id is 2**63 - 1, {self.format(_ID_MAX)!r}"
