@@ -70,6 +70,9 @@ UINT, NEGATIVE, BYTES, TEXT, ARRAY, MAP, TAG = range(7)  # major types
 MALFORMED = (cbor2.CBORDecodeError, ValueError, TypeError, OverflowError, RecursionError)
 """The exceptions that cbor2 raises for invalid data. Catch only these, because a signal handler may raise any other."""
 
+_BAD_CONTENT = (*MALFORMED, ArithmeticError, AssertionError, AttributeError, LookupError)
+"""The exceptions that the decoder of a tag may raise for invalid content."""
+
 # cbor2 calls `tag_hook` only for tags that it does not know, so the tags that it does know have to be refused one by
 # one. This list was found by trying the numbers from 0 to 70000, and a test repeats that for the installed version.
 _BUILTIN_TAGS = (
@@ -102,9 +105,14 @@ def allow_tags(tags: Mapping[int, Callable[[Any, bool], Any] | None]) -> dict[in
     return {tag: decoder for tag, decoder in allowed.items() if decoder is not None}
 
 
-_OPTIONS: dict[str, Any] = {"tag_hook": _refuse_tag, "allow_indefinite": False, "allow_duplicate_keys": False}
-
-read: Callable[..., Any] = functools.partial(cbor2.loads, semantic_decoders=_NO_TAGS, max_depth=DEPTH_MAX, **_OPTIONS)
+read: Callable[..., Any] = functools.partial(
+    cbor2.loads,
+    semantic_decoders=_NO_TAGS,
+    tag_hook=_refuse_tag,
+    max_depth=DEPTH_MAX,
+    allow_indefinite=False,
+    allow_duplicate_keys=False,
+)
 """
 Decode the first item in a byte string, and ignore the rest.
 
@@ -125,9 +133,18 @@ class Encoded:
 
 
 encode_with_parts: Callable[..., bytes] = functools.partial(
-    cbor2.dumps, encoders={Encoded: lambda encoder, item: encoder.write(item.data)}
+    cbor2.dumps,
+    encoders={
+        Encoded: lambda encoder, item: encoder.write(item.data),
+        cbor2.CBORTag: lambda encoder, item: encoder.encode_semantic(item.tag, item.value),
+    },
 )
-"""A slower variant of `encode` for a value that contains `Encoded` items."""
+"""
+A slower variant of `encode` for a value that contains `Encoded` items or tags.
+
+For a class that it has no encoder for, cbor2 runs Python code to check whether it is a mapping. If Ctrl-C arrives at
+that point, cbor2 prints the `KeyboardInterrupt` and continues, so the interrupt is lost.
+"""
 
 
 def encode_canonical(value: object) -> bytes:
@@ -151,9 +168,17 @@ def decode(
     stream = io.BytesIO(data)
     try:
         value = cbor2.load(
-            stream, semantic_decoders=tags, max_depth=depth_max, strict_hashable_types=has_string_keys, **_OPTIONS
+            stream,
+            semantic_decoders=tags,
+            tag_hook=_refuse_tag,
+            max_depth=depth_max,
+            allow_indefinite=False,
+            allow_duplicate_keys=False,
+            strict_hashable_types=has_string_keys,
         )
     except MALFORMED as exc:
+        if exc.__cause__ is not None and not isinstance(exc.__cause__, _BAD_CONTENT):
+            raise exc.__cause__ from None  # cbor2 wraps even a Ctrl-C that arrives while a tag is decoded
         raise CBORError(f"malformed CBOR: {exc}") from exc
     if stream.tell() != len(data):
         raise CBORError(f"{len(data) - stream.tell()} bytes after the end of the item")

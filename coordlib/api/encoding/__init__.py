@@ -6,6 +6,8 @@ The encoding of the application's keys and values as bytes.
   built-in types with `converters`, which are built from the type annotations that `hints` inspects.
   `plain_types` converts types such as int, and `models` converts the classes of pydantic and msgspec.
   `texts` converts the values that are stored as text, and `equality` checks that a value comes back unchanged.
+  `shapes` recognises the values for which that check, and the merge of `versions`, can be skipped, with the
+  help of `plain_classes`.
 * `fields` lists the stored fields of a class, and `records` finds the objects in a stored value. They serve `renames`,
   which handles renamed fields, and `unions`.
 * `calls` encodes the arguments and results of services, with `marks`, and checks their `constraints`.

@@ -38,6 +38,7 @@ from coordlib.api.encoding.fields import (
 from coordlib.api.encoding.marks import Mark, Marks, read_marks
 from coordlib.api.encoding.models import dump_model
 from coordlib.api.encoding.records import Record, objects, place_of, records
+from coordlib.api.encoding.shapes import fits
 from coordlib.api.encoding.unfit import Unfit, call_or_refuse
 from coordlib.api.encoding.value_types import TypedCodec
 
@@ -70,6 +71,8 @@ class CallCodec(TypedCodec):
     def _encode(self, value: Any, source: bytes | None) -> bytes:
         plain = self._store_in_order(value)
         data = encode_value(plain, self.root, keeps_order=True, marks=self._marks_of(value, plain))
+        if self._comes_back_equal(value, plain):
+            return data
         try:
             self._check_round_trip(value, data)  # without the marks, which take time and rarely matter here
         except Unfit:
@@ -81,8 +84,8 @@ class CallCodec(TypedCodec):
         is_argument = self._parameter_type is not None
         if self._has_models or (is_argument and self.has_classes):
             for part, record in objects(value, plain):
-                if type(record) is dict and has_fields(type(part)):
-                    marks[id(record)] = _field_marks(part, record, is_argument=is_argument)
+                if type(record) is dict and (own_marks := _field_marks(part, record, is_argument)):
+                    marks[id(record)] = own_marks
         return marks
 
     def decode(self, data: bytes) -> Any:
@@ -90,11 +93,13 @@ class CallCodec(TypedCodec):
         plain = decode_value(data)
         return self._receive(plain, data, read_marks(data, plain) if self._has_models else {})
 
-    def accept(self, plain: Any, payload: bytes, marks: Marks) -> Any:
+    def accept(self, plain: Any, payload: bytes, get_marks: Callable[[], Marks]) -> Any:
         """Restore an argument that the host has decoded from `payload`. Raise `Unfit` if the method must not run."""
         check_value(plain)  # a hostile caller could send a NaN, for example
+        may_drop_fields = self.has_classes and not fits(self._traits.stored_shape, plain)
+        marks = get_marks() if may_drop_fields or self._has_models else {}
         value = self._receive(plain, payload, marks)
-        if self.has_classes:
+        if may_drop_fields:
             _check_no_field_is_dropped(self.value_type, value, plain, marks)
         if self._check_constraints is not None:
             self._check_constraints(value)
@@ -154,22 +159,30 @@ def _simple_defaults(kind: Any) -> dict[str, Any]:
     }
 
 
-def _field_marks(value: Any, record: dict[str, Any], *, is_argument: bool) -> dict[str, Mark]:
+def _field_marks(value: Any, record: dict[str, Any], is_argument: bool) -> dict[str, Mark]:
     """Return the marks for the fields of the object `value`, whose stored form is `record`."""
     kind: Any = type(value)
-    declared = stored_fields(kind)
-    fields_set = value.model_fields_set if is_model(kind) else declared
-    marks = {name: Mark.UNSET for name in declared if name not in fields_set}
+    can_be_unset, optional = _markable_fields(kind)
+    marks = dict.fromkeys(can_be_unset - value.model_fields_set, Mark.UNSET) if can_be_unset else {}
     if is_argument:
-        for name, part in record.items():
-            if part or name in marks or name not in declared or declared[name].is_required:
+        for name, attribute in optional:
+            part = record.get(name, True)
+            if part or name in marks:
                 continue
-            is_default = getattr(value, declared[name].attribute, None) == _default_of(kind, name)
+            is_default = getattr(value, attribute, None) == _default_of(kind, name)
             if is_default and type(part) in _NUMBERS:
                 marks[name] = Mark.DEFAULT
             elif not is_default and type(part) not in _NUMBERS:
                 marks[name] = Mark.CHOSEN
     return marks
+
+
+@cache
+def _markable_fields(kind: Any) -> tuple[frozenset[str], list[tuple[str, str]]]:
+    """Return the names of the fields that can be unset, and the name and attribute of each optional field."""
+    declared = stored_fields(kind) if has_fields(kind) else {}
+    optional = [(name, field.attribute) for name, field in declared.items() if not field.is_required]
+    return frozenset(declared if is_model(kind) else ()), optional
 
 
 @cache

@@ -84,15 +84,16 @@ def encode_value(value: Any, root: str = "value", *, keeps_order: bool = False, 
     Raises:
         UsageError: Part of the value cannot be stored, or its encoding is longer than 1 MiB.
     """
-    walker = _OrderedWalker(marks or {}) if keeps_order else _ValueWalker()
+    walker = _ValueWalker(keeps_order, marks)
     try:
         converted = walker.convert(value)
     except Unfit as unfit:
         raise unfit.refusal(root) from None
-    data = walker.encode(converted)
+    encode = cbor.encode_with_parts if walker.has_parts else cbor.encode
+    data = encode(converted, canonical=not keeps_order)
     if len(data) > VALUE_SIZE_BYTES_MAX:
         if marks is None:
-            raise too_large("the value", "value_size_bytes_max", VALUE_SIZE_BYTES_MAX, len(data))
+            raise _too_large(len(data))
         # Check the size without marks. They add at most 8 bytes to a field of at least 3, and a message holds 4 MiB.
         encode_value(decode_value(data), root)
     return data
@@ -123,17 +124,16 @@ class _ValueWalker:
     items many times could exhaust memory.
 
     Attributes:
-        needs_canonical_mode: True if only cbor2's much slower canonical mode encodes the result canonically.
+        has_parts: True if the result contains tags or `Encoded` items.
     """
 
-    sorts_keys = True
-    needs_canonical_mode = False
-    _size_bytes_min = 0  # a lower bound on the encoded size of the parts visited so far
+    def __init__(self, keeps_order: bool = False, marks: Marks | None = None) -> None:
+        self._keeps_order = keeps_order
+        self._marks = marks
+        self._size_bytes_min = 0  # a lower bound on the encoded size of the parts visited so far
+        self.has_parts = False
 
-    def encode(self, converted: Any) -> bytes:
-        return cbor.encode(converted, canonical=self.needs_canonical_mode)
-
-    def convert(self, value: Any, depth: int = 0) -> Any:
+    def convert(self, value: Any) -> Any:
         """
         Validate `value` and convert it to a form that cbor2 can encode.
 
@@ -141,90 +141,73 @@ class _ValueWalker:
             Unfit: The value cannot be stored.
             UsageError: The value is too large.
         """
-        kind = type(value)
-        self._size_bytes_min += len(value) if kind is str or kind is bytes else 1
-        if self._size_bytes_min > VALUE_SIZE_BYTES_MAX:
-            raise too_large("the value", "value_size_bytes_max", VALUE_SIZE_BYTES_MAX, self._size_bytes_min)
-        if kind is str:
-            if not value.isascii():
-                _check_text(value)
-        elif kind is int:
-            if not -(1 << 63) <= value < 1 << 63:
-                raise Unfit("it does not fit into 64 bits; use a str or a Decimal")
-        elif kind is float:
-            if not math.isfinite(value):
-                raise Unfit(f"{value} is not a finite number; use None or a str")
-            return self._convert_float(value)
-        elif kind is list:
-            return self._convert_items(value, depth)
-        elif kind is dict:
-            return self._convert_dict(value, depth)
-        elif kind is tuple:
-            return cbor2.CBORTag(OBJECT_TAG, ["python/tuple", *self._convert_items(value, depth)])
-        elif value is not None and kind is not bytes and kind is not bool and kind is not cbor.Encoded:
-            return to_tagged_item(value)
-        return value
+        try:
+            return self._convert_parts([value], depth=-1)[0]
+        except Unfit as unfit:
+            unfit.path.pop()  # the index in that list
+            raise
 
-    def _convert_float(self, value: float) -> Any:
-        self.needs_canonical_mode = True  # only the canonical mode picks the shortest form of a float
-        return value
-
-    def _convert_dict(self, value: dict[Any, Any], depth: int) -> dict[Any, Any]:
+    def _convert_parts(self, container: Any, depth: int) -> Any:
+        """Convert a dict or a list. The commonest parts are handled in the loop, because a call would take longer."""
         if depth == DEPTH_MAX:
             raise Unfit(_TOO_DEEP)
-        for key in value:
-            if type(key) is not str:
-                raise Unfit(f"keys of a dict must be str, and it has {key!r:.50}")
-        converted = {}
-        # Canonical CBOR orders the keys by their length, and keys of equal length by their content.
-        keys = sorted(sorted(value), key=len) if len(value) > 1 and self.sorts_keys else value
-        for key in keys:
-            self._size_bytes_min += len(key)
+        size_bytes = self._size_bytes_min + len(container)
+        if size_bytes > VALUE_SIZE_BYTES_MAX:
+            raise _too_large(size_bytes)
+        converted = container.copy()
+        is_dict = type(container) is dict
+        parts: Iterable[tuple[Any, Any]] = converted.items() if is_dict else enumerate(converted)
+        for step, part in parts:
+            if is_dict:
+                if type(step) is not str:
+                    raise Unfit(f"keys of a dict must be str, and it has {step!r:.50}")
+                size_bytes += len(step)
+            kind = type(part)
             try:
-                if not key.isascii():
-                    _check_text(key)
-                    self.needs_canonical_mode = True  # the order above counted characters, but CBOR's counts bytes
-                converted[key] = self.convert(value[key], depth + 1)
+                if is_dict and not step.isascii():
+                    _check_text(step)
+                if kind is str or kind is bytes:
+                    size_bytes += len(part)
+                    if size_bytes > VALUE_SIZE_BYTES_MAX:
+                        raise _too_large(size_bytes)
+                    if kind is str and not part.isascii():
+                        _check_text(part)
+                elif kind is int:
+                    if not -(1 << 63) <= part < 1 << 63:
+                        raise Unfit("it does not fit into 64 bits; use a str or a Decimal")
+                elif kind is float:
+                    if not math.isfinite(part):
+                        raise Unfit(f"{part} is not a finite number; use None or a str")
+                    # Only the canonical mode picks the shortest form, of which a long mantissa has no choice.
+                    if self._keeps_order and (math.frexp(part)[0] * (1 << 24)).is_integer():
+                        converted[step] = cbor.Encoded(cbor.encode_canonical(part))
+                        self.has_parts = True
+                elif kind is dict or kind is list:
+                    self._size_bytes_min = size_bytes
+                    converted[step] = self._convert_parts(part, depth + 1)
+                    size_bytes = self._size_bytes_min
+                elif part is not None and kind is not bool:
+                    self._size_bytes_min = size_bytes
+                    converted[step] = self._tag(part, depth + 1)
+                    size_bytes = self._size_bytes_min
             except Unfit as unfit:
-                unfit.path.append(f"[{key!r:.50}]")
+                unfit.path.append(f"[{step!r:.50}]")
                 raise
+        self._size_bytes_min = size_bytes
+        if self._marks and (marks := self._marks.get(id(container))):
+            self.has_parts = True
+            return {encode_name(name, marks[name]) if name in marks else name: converted[name] for name in converted}
         return converted
 
-    def _convert_items(self, items: Iterable[Any], depth: int) -> list[Any]:
-        if depth == DEPTH_MAX:
-            raise Unfit(_TOO_DEEP)
-        converted = []
-        for index, item in enumerate(items):
-            try:
-                converted.append(self.convert(item, depth + 1))
-            except Unfit as unfit:
-                unfit.path.append(f"[{index}]")
-                raise
-        return converted
+    def _tag(self, value: Any, depth: int) -> Any:
+        self.has_parts = True
+        if type(value) is tuple:
+            return cbor2.CBORTag(OBJECT_TAG, ["python/tuple", *self._convert_parts(list(value), depth)])
+        return value if type(value) is cbor.Encoded else to_tagged_item(value)
 
 
-class _OrderedWalker(_ValueWalker):
-    """A traversal that leaves the keys of dicts in their order, and so cannot use cbor2's canonical mode."""
-
-    sorts_keys = False
-
-    def __init__(self, marks: Marks) -> None:
-        self._marks = marks
-
-    def encode(self, converted: Any) -> bytes:
-        return cbor.encode_with_parts(converted)
-
-    def _convert_float(self, value: float) -> Any:
-        # A float with a longer mantissa than single precision has only one form.
-        is_short = (math.frexp(value)[0] * (1 << 24)).is_integer()
-        return cbor.Encoded(cbor.encode_canonical(value)) if is_short else value
-
-    def _convert_dict(self, value: dict[Any, Any], depth: int) -> dict[Any, Any]:
-        converted = super()._convert_dict(value, depth)
-        marks = self._marks.get(id(value))
-        if not marks:
-            return converted
-        return {encode_name(name, marks[name]) if name in marks else name: part for name, part in converted.items()}
+def _too_large(size_bytes: int) -> UsageError:
+    return too_large("the value", "value_size_bytes_max", VALUE_SIZE_BYTES_MAX, size_bytes)
 
 
 def _check_text(value: str) -> None:

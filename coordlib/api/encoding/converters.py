@@ -16,13 +16,13 @@ it writes. msgspec refuses a union of two dataclasses, or of `str` and `UUID`.
 from __future__ import annotations
 
 from collections import abc
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from datetime import date
-from enum import Enum, auto
+from enum import Enum, IntEnum, auto
 from functools import cache, partial
-from itertools import groupby, repeat
-from operator import methodcaller
+from itertools import count, groupby, islice
+from operator import call, methodcaller
 from typing import Any, Final, Literal, NamedTuple, NoReturn, TypeAlias, Union, get_args, get_origin, is_typeddict
 from uuid import UUID
 
@@ -41,7 +41,7 @@ __all__ = ["Converter", "Mode", "converter_for", "has_classes"]
 Converter: TypeAlias = Callable[[Any], Any]
 
 
-class Mode(Enum):
+class Mode(IntEnum):  # part of a cache's key, and an int has the faster hash
     RESTORE = auto()
     STORE = auto()
     STORE_IN_ORDER = auto()  # for `keeps_order`; only msgspec sorts anything before `codec` does
@@ -105,6 +105,15 @@ def has_classes(kind: Any) -> bool:
         return is_class or any(map(has_classes, get_args(kind)))
     except RecursionError, UsageError:  # an alias that contains itself, or a class that is not defined yet
         return True
+
+
+def _unchanged_types(kind: Any) -> frozenset[type]:
+    """Return types whose instances every converter for `kind` returns as they are, so that a loop can skip the call."""
+    kind = unwrap(kind)
+    if kind is Any:
+        return frozenset(PLAIN_TYPES)
+    options = list(map(unwrap, get_args(kind))) if get_origin(kind) is Union else [kind]
+    return frozenset(plain for plain in PLAIN_TYPES if plain in options)
 
 
 def _text_converter(kind: type, mode: Mode) -> Converter:
@@ -176,10 +185,12 @@ def _union_converter(union: Any, mode: Mode) -> Converter:
     needs_shared_field = mode is Mode.RESTORE and not is_exempt(union)
 
     def convert(value: Any) -> Any:
-        if type(value) is dict:
+        if type(value) is not dict:
+            candidates = options_by_class.get(type(value), options)
+        elif len(options_for_dicts) > 1:
             candidates = sorted(options_for_dicts, key=methodcaller("dict_mismatch", value))
         else:
-            candidates = options_by_class.get(type(value), options)
+            candidates = options_for_dicts
         refusals = []
         for option in candidates:
             try:
@@ -205,14 +216,17 @@ def _dict_converter(arguments: tuple[Any, ...], mode: Mode) -> Converter:
     key_kind = arguments[0] if arguments else Any
     item_kind = arguments[1] if len(arguments) > 1 else Any
     convert_key = _key_converter(key_kind, mode)
-    convert_item = converter_for(item_kind, mode)
+    convert_items = _items_converter(item_kind, mode)
+    keeps_str_keys = str in _unchanged_types(key_kind)
 
     def convert(value: Any) -> dict[Any, Any]:
-        mapping = expect(abc.Mapping, value)
-        items = _convert_items(mapping.items(), repeat(convert_item))
-        keys = list(map(convert_key, items))
-        _check_hashes(keys)
-        return dict(zip(keys, items.values(), strict=True))
+        mapping = value if type(value) is dict else dict(expect(abc.Mapping, value).items())
+        items = convert_items(mapping.values(), mapping)
+        keys: Collection[Any] = mapping
+        if not (keeps_str_keys and {str}.issuperset(map(type, keys))):
+            keys = list(map(convert_key, keys))
+            _check_hashes(keys)
+        return dict(zip(keys, items, strict=True))
 
     return convert
 
@@ -244,16 +258,13 @@ def _key_converter(kind: Any, mode: Mode) -> Converter:
 
 def _set_converter(origin: type, arguments: tuple[Any, ...], mode: Mode) -> Converter:
     """Return a converter for a set, which is stored as a sorted list."""
-    convert_item = converter_for(arguments[0] if arguments else Any, mode)
+    convert_items = _items_converter(arguments[0] if arguments else Any, mode)
 
     def store(value: Any) -> list[Any]:
-        expect(origin, value)
-        items = _convert_items(enumerate(value), repeat(convert_item)).values()
-        return sorted(items, key=encode_value)
+        return sorted(convert_items(expect(origin, value), count()), key=encode_value)
 
     def restore(stored: Any) -> Any:
-        expect(list, stored)
-        items = _convert_items(enumerate(stored), repeat(convert_item)).values()
+        items = convert_items(expect(list, stored), count())
         _check_hashes(items)
         return call_or_refuse("set", _SETS[origin], items)
 
@@ -263,32 +274,49 @@ def _set_converter(origin: type, arguments: tuple[Any, ...], mode: Mode) -> Conv
 def _sequence_converter(origin: type, arguments: tuple[Any, ...], mode: Mode) -> Converter:
     """Return a converter for a list or tuple. A tuple like `tuple[int, str]` has one converter for each item."""
     has_fixed_length = origin is tuple and bool(arguments) and arguments[-1] is not ...
-    converters = [converter_for(kind, mode) for kind in arguments or [Any]]
+    converters = [converter_for(kind, mode) for kind in arguments] if has_fixed_length else []
+    convert_items = _items_converter(arguments[0] if arguments and not has_fixed_length else Any, mode)
 
     def convert(value: Any) -> Any:
-        expect(origin, value)
-        if has_fixed_length and len(value) != len(arguments):
+        if type(value) is not origin:
+            expect(origin, value)
+        if not has_fixed_length:
+            items = convert_items(value, count())
+        elif len(value) == len(arguments):
+            items = _collect(map(call, converters, value, strict=True), count())
+        else:
             raise Unfit(f"it must have {len(arguments)} items, and has {len(value)}")
-        item_converters = iter(converters) if has_fixed_length else repeat(converters[0])
-        items = _convert_items(enumerate(value), item_converters).values()
         if isinstance(value, (str, bytes)):  # these match `Sequence` too, but must not be split into a list
             return value
-        return tuple(items) if isinstance(value, tuple) else list(items)
+        return tuple(items) if isinstance(value, tuple) else items
 
     return convert
 
 
-def _convert_items(items: Iterable[tuple[Any, Any]], converters: Iterator[Converter]) -> dict[Any, Any]:
-    """Convert each item with the next of `converters`. `items` are pairs of an index or key, and an item."""
-    converted = {}
-    for key, item in items:
-        convert = next(converters)
-        try:
-            converted[key] = convert(item)
-        except Unfit as unfit:
-            unfit.path.append(f"[{key!r:.50}]")
-            raise
-    return converted
+def _items_converter(kind: Any, mode: Mode) -> Callable[[Collection[Any], Iterable[Any]], list[Any]]:
+    """Return a function that converts items of type `kind`, given their indexes or keys."""
+    convert_item = converter_for(kind, mode)
+    unchanged = _unchanged_types(kind)
+
+    def convert(items: Collection[Any], keys: Iterable[Any]) -> list[Any]:
+        if unchanged.issuperset(map(type, items)):
+            return list(items)
+        return _collect(map(convert_item, items), keys)
+
+    return convert
+
+
+def _collect(items: Iterable[Any], keys: Iterable[Any]) -> list[Any]:
+    """Return the results of a lazy conversion. If one of them fails, add its index or key to the error."""
+    collected = []
+    try:
+        for item in items:
+            collected.append(item)
+    except Unfit as unfit:
+        key = next(islice(keys, len(collected), None))
+        unfit.path.append(f"[{key!r:.50}]")
+        raise
+    return collected
 
 
 def _check_hashes(items: Collection[Any]) -> None:
@@ -332,19 +360,25 @@ def _class_restorer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
     return partial(call_or_refuse, kind.__name__, build)
 
 
+type _Field = tuple[str, frozenset[type], Converter]
+"""A field's name, its `_unchanged_types` and its converter. A plain tuple is the fastest to unpack."""
+
+
 @cache
-def _field_converters(kind: Any, arguments: tuple[Any, ...], mode: Mode) -> dict[str, Converter]:
+def _field_converters(kind: Any, arguments: tuple[Any, ...], mode: Mode) -> dict[str, _Field]:
     """
     Return the converter for each field of the class `kind`.
 
     This is only called when the first value arrives, because a field may refer to a class that is defined later.
     """
     own_hints = field_types(kind, arguments, follows_bases=False)
-    converters = {name: converter_for(hint, mode) for name, hint in own_hints.items()}
+    fields = {}
     for name, hint in field_types(kind, arguments).items():
+        convert = converter_for(own_hints[name], mode)
         if hint != own_hints[name] and mode is not Mode.DESCRIBE:
-            converters[name] = _inherited_converter(hint, mode, converters[name])
-    return converters
+            convert = _inherited_converter(hint, mode, convert)
+        fields[name] = name, _unchanged_types(hint), convert
+    return fields
 
 
 def _inherited_converter(hint: Any, mode: Mode, convert_as_any: Converter) -> Converter:
@@ -378,9 +412,9 @@ def _typed_dict_storer(kind: Any, arguments: tuple[Any, ...], mode: Mode) -> Con
     convert_undeclared = converter_for(Any, mode)
 
     def store(value: Any) -> dict[Any, Any]:
-        converters = _field_converters(kind, arguments, mode)
-        expect(dict, value)
-        return _convert_items(value.items(), (converters.get(name, convert_undeclared) for name in value))
+        fields = _field_converters(kind, arguments, mode)
+        converters = [fields[name][2] if name in fields else convert_undeclared for name in expect(dict, value)]
+        return dict(zip(value, _collect(map(call, converters, value.values(), strict=True), value), strict=True))
 
     return store
 
@@ -402,16 +436,19 @@ def _struct_storer(kind: Any, arguments: tuple[Any, ...], mode: Mode) -> Convert
 def _record_storer(kind: Any, arguments: tuple[Any, ...], mode: Mode) -> Converter:
     """Return a converter from a dataclass or named tuple to a dict."""
 
+    exact_type = kind if field_names(kind) is not None else None
+
     def store(value: Any) -> dict[str, Any]:
-        _expect_exactly(kind, value)
+        if type(value) is not exact_type:
+            _expect_exactly(kind, value)
         parts = {}
-        for name, convert in _field_converters(kind, arguments, mode).items():
+        for name, unchanged, convert in _field_converters(kind, arguments, mode).values():
             try:
                 part = getattr(value, name)
             except Exception as error:
                 raise invalid(kind.__name__, error) from None
             try:
-                parts[name] = convert(part)
+                parts[name] = part if type(part) in unchanged else convert(part)
             except Unfit as unfit:
                 unfit.path.append(f".{name}")
                 raise
@@ -425,12 +462,15 @@ def _record_restorer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
     construct = _constructor(kind)
 
     def restore(stored: Any) -> Any:
-        converters = _field_converters(kind, arguments, Mode.RESTORE)
+        fields = _field_converters(kind, arguments, Mode.RESTORE)
+        if type(stored) is not dict:
+            expect(dict, stored)
         parts = {}
-        for name, part in expect(dict, stored).items():
-            if name in converters:
+        for key, part in stored.items():
+            if key in fields:
+                name, unchanged, convert = fields[key]  # unlike `key`, `name` is interned, which speeds up the call
                 try:
-                    parts[name] = converters[name](part)
+                    parts[name] = part if type(part) in unchanged else convert(part)
                 except Unfit as unfit:
                     unfit.path.append(f".{name}")
                     raise

@@ -1,4 +1,4 @@
-"""The check that a value comes back unchanged, which runs before every write of a typed value."""
+"""The check that a value comes back unchanged, which runs before a typed value is written."""
 
 from __future__ import annotations
 
@@ -6,14 +6,13 @@ from collections import OrderedDict, abc
 from collections.abc import Callable, Iterable
 from datetime import time
 from functools import cache
-from typing import Any, Final
+from typing import Any
 
 from coordlib.api.encoding.hints import field_names
+from coordlib.api.encoding.plain_types import PLAIN_TYPES
 from coordlib.api.encoding.unfit import Unfit, invalid
 
 __all__ = ["Reordered", "check_equal"]
-
-_SCALARS: Final = frozenset([str, int, float, bytes])
 
 
 class Reordered(Unfit):
@@ -29,10 +28,9 @@ def check_equal(value: Any, decoded: Any) -> None:
     Raises:
         Unfit: The values differ.
     """
-    kind = type(value)
-    if value is decoded or (kind in _SCALARS and kind is type(decoded) and value == decoded):
+    if value is decoded:
         return
-    names = _compared_attributes(kind)
+    names = _compared_attributes(type(value))
     if names is not None:
         _check_attributes(value, decoded, names)
     elif isinstance(decoded, dict) and isinstance(value, abc.Mapping) and value.keys() == decoded.keys():
@@ -71,8 +69,12 @@ def _check_attributes(value: Any, decoded: Any, names: Iterable[str]) -> None:
     if type(decoded) is not type(value):
         raise Unfit(f"it would come back as another type, {type(decoded).__name__}")
     for name in names:
+        part = getattr(value, name, None)
+        decoded_part = getattr(decoded, name, None)
+        if type(part) in PLAIN_TYPES and type(part) is type(decoded_part) and part == decoded_part:
+            continue
         try:
-            check_equal(getattr(value, name, None), getattr(decoded, name, None))
+            check_equal(part, decoded_part)
         except Unfit as unfit:
             unfit.path.append(f".{name}")
             raise
@@ -80,8 +82,12 @@ def _check_attributes(value: Any, decoded: Any, names: Iterable[str]) -> None:
 
 def _check_items(value: Any, decoded: Any, keys: Iterable[Any]) -> None:
     for key in keys:
+        part = value[key]
+        decoded_part = decoded[key]
+        if type(part) in PLAIN_TYPES and type(part) is type(decoded_part) and part == decoded_part:
+            continue
         try:
-            check_equal(value[key], decoded[key])
+            check_equal(part, decoded_part)
         except Unfit as unfit:
             unfit.path.append(f"[{key!r:.50}]")
             raise

@@ -17,7 +17,7 @@ from zoneinfo import ZoneInfo
 from coordlib.api.encoding.codec import encode_value
 from coordlib.api.encoding.fields import is_model
 from coordlib.api.encoding.plain_types import NOT_JSON, PLAIN_TYPES
-from coordlib.api.encoding.unfit import call_or_refuse
+from coordlib.api.encoding.unfit import invalid
 
 __all__ = ["dump_model", "dump_struct", "struct_builder", "validate_model"]
 
@@ -30,8 +30,10 @@ def struct_builder(kind: Any, arguments: tuple[Any, ...]) -> Callable[[Any], Any
 
 def dump_struct(struct: Any, *, keeps_order: bool) -> Any:
     order = None if keeps_order else "deterministic"
-    dump = partial(sys.modules["msgspec"].to_builtins, builtin_types=NOT_JSON, str_keys=True, order=order)
-    return call_or_refuse(type(struct).__name__, dump, struct)
+    try:
+        return sys.modules["msgspec"].to_builtins(struct, builtin_types=NOT_JSON, str_keys=True, order=order)
+    except Exception as error:
+        raise invalid(type(struct).__name__, error) from None
 
 
 def validate_model(kind: Any, stored: Any) -> Any:
@@ -50,7 +52,11 @@ def _to_storable(value: Any) -> Any:
     if kind in PLAIN_TYPES:
         return value
     if kind is dict:
-        return {key if type(key) is str else str(_to_storable(key)): _to_storable(part) for key, part in value.items()}
+        converted = {}
+        for key, part in value.items():
+            name = key if type(key) is str else str(_to_storable(key))
+            converted[name] = part if type(part) in PLAIN_TYPES else _to_storable(part)
+        return converted
     if kind in (list, tuple):
         return kind(map(_to_storable, value))
     if isinstance(value, set | frozenset):

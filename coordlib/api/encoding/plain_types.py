@@ -11,7 +11,7 @@ from uuid import UUID
 
 from coordlib.api.encoding.unfit import expect
 
-__all__ = ["NOT_JSON", "PLAIN_TYPES", "plain_converter"]
+__all__ = ["EXACT_FLOAT_MAX", "NOT_JSON", "PLAIN_TYPES", "plain_converter"]
 
 
 def _unpatched(kind: type) -> type:
@@ -36,7 +36,7 @@ PLAIN_TYPES: Final[dict[type, Callable[[Any], Any]]] = {
 }
 """The types that `codec` stores, each with a function that converts an instance of a subclass to the exact type."""
 
-_EXACT_FLOAT_MAX: Final = 1 << 53  # a float may round a larger integer
+EXACT_FLOAT_MAX: Final = 1 << 53  # a float may round a larger integer
 
 
 def plain_converter(kind: type) -> Callable[[Any], Any]:
@@ -46,7 +46,7 @@ def plain_converter(kind: type) -> Callable[[Any], Any]:
         if type(value) is kind:
             return value
         if kind is float and isinstance(value, int):  # type checkers accept an int as a float
-            return float(value) if abs(value) <= _EXACT_FLOAT_MAX else int(value)
+            return float(value) if abs(value) <= EXACT_FLOAT_MAX else int(value)
         return PLAIN_TYPES[kind](expect(kind, value))
 
     return convert

@@ -13,12 +13,12 @@ import sys
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from enum import Enum, auto
-from functools import partial
+from functools import cache, partial
 from types import NoneType
 from typing import Any, Final, Literal, NamedTuple, Union, get_args, get_origin
 
-from coordlib.api.encoding.fields import has_fields, stored_fields, stored_hints
-from coordlib.api.encoding.hints import field_names, resolve
+from coordlib.api.encoding.fields import StoredField, has_fields, stored_fields, stored_hints
+from coordlib.api.encoding.hints import resolve
 
 __all__ = ["Each", "Path", "Record", "objects", "place_of", "records"]
 
@@ -120,16 +120,17 @@ def objects(value: Any, stored: Any) -> Iterator[tuple[Any, Any]]:
     pending = deque([(value, stored)] if type(stored) in _CONTAINERS else [])
     while pending:
         value, stored = pending.popleft()
-        kind = type(value)
+        kind: Any = type(value)
+        declared = _record_fields(kind)
         pairs: Iterable[tuple[Any, Any]] = ()
-        if _is_root_model(kind):
-            pairs = [(value.root, stored)]
-        elif field_names(kind) is not None:
+        if declared is not None:
             yield value, stored
-            declared = stored_fields(kind)
             for name, part in stored.items() if type(stored) is dict else zip(declared, stored, strict=False):
                 if type(part) in _CONTAINERS and name in declared:
                     pending.append((getattr(value, declared[name].attribute, None), part))
+            continue
+        if _is_root_model(kind):
+            pairs = [(value.root, stored)]
         elif type(stored) is dict:
             if isinstance(value, Mapping):
                 yield value, stored
@@ -142,6 +143,12 @@ def objects(value: Any, stored: Any) -> Iterator[tuple[Any, Any]]:
         for pair in pairs:
             if type(pair[1]) in _CONTAINERS:
                 pending.append(pair)
+
+
+@cache
+def _record_fields(kind: Any) -> dict[str, StoredField] | None:
+    """Return the fields of a class whose instances are stored as records, or None for any other class."""
+    return stored_fields(kind) if has_fields(kind) and not _is_root_model(kind) else None
 
 
 def place_of(record: Any, stored: Any) -> str:

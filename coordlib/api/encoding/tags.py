@@ -7,7 +7,7 @@ UUID is stored as 16 bytes with the tag 37.
 
 from __future__ import annotations
 
-from datetime import date, datetime
+from datetime import date, datetime, timezone
 from decimal import Decimal
 from functools import cache, partial
 from typing import Any, Final
@@ -46,6 +46,8 @@ def to_tagged_item(value: Any) -> cbor2.CBORTag:
     """Convert a datetime, date, UUID or Decimal to a tagged CBOR item. Raise `Unfit` for any other type."""
     kind = type(value)
     if kind is datetime:
+        if type(value.tzinfo) is timezone:  # a fixed offset
+            return cbor2.CBORTag(_DATETIME_TAG, value.isoformat())
         if value.utcoffset() is None:
             return cbor2.CBORTag(OBJECT_TAG, ["python/datetime", value.isoformat()])
         if type(value.tzinfo) is ZoneInfo and value.tzinfo.key:

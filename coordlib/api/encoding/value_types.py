@@ -12,22 +12,27 @@ two consequences:
 that does not match its type raises the internal `Unfit`, which records where in the value that part is.
 
 Invariant: decoding a value gives an equal value. Each value is decoded again before it is stored, and rejected if it
-differs (see `equality`). If sorting the keys would change an `OrderedDict`, the value's dicts keep their order instead.
+differs (see `equality`), unless `shapes` proves that it cannot. If sorting the keys would change an `OrderedDict`, the
+value's dicts keep their order instead.
 """
 
 from __future__ import annotations
 
 import re
+from dataclasses import is_dataclass
 from functools import cached_property, lru_cache
 from typing import Any, NamedTuple
 
 from coordlib.api.encoding.codec import decode_value, encode_value
 from coordlib.api.encoding.converters import Converter, Mode, converter_for, has_classes
 from coordlib.api.encoding.equality import Reordered, check_equal
+from coordlib.api.encoding.fields import classes_in
 from coordlib.api.encoding.marks import Marks
 from coordlib.api.encoding.renames import alias_pattern, apply_aliases
+from coordlib.api.encoding.shapes import Shape, fits, shape_of
 from coordlib.api.encoding.unfit import Unfit
 from coordlib.api.encoding.unions import check_unions, lenient_classes
+from coordlib.cbor import CBORError
 from coordlib.errors import UsageError
 
 __all__ = ["TypedCodec"]
@@ -79,8 +84,9 @@ class TypedCodec:
             raise UsageError("the value is nested too deeply, or contains itself. Nothing was sent") from None
 
     def _encode(self, value: Any, source: bytes | None) -> bytes:
-        data = encode_value(self._store(value), self.root)
-        if data == source:
+        stored = self._store(value)
+        data = encode_value(stored, self.root)
+        if data == source or self._comes_back_equal(value, stored):
             return data
         try:
             self._check_round_trip(value, data)
@@ -88,6 +94,28 @@ class TypedCodec:
             data = encode_value(self._store_in_order(value), self.root, keeps_order=True)
             self._check_round_trip(value, data)
         return data
+
+    def _comes_back_equal(self, value: Any, stored: Any) -> bool:
+        """Return True if `value`, whose stored form is given, needs no round trip to show that it comes back equal."""
+        return fits(self._traits.shape, value) and self._meets_constraints(stored)
+
+    def _meets_constraints(self, stored: Any) -> bool:
+        try:
+            if self._traits.may_have_constraints:
+                self._restore(stored)
+        except Unfit:
+            return False
+        return True
+
+    def keeps_everything(self, data: bytes) -> bool:
+        """Return True if it is certain, without encoding it again, that decoding `data` loses and changes nothing."""
+        if not self._traits.stored_shape:
+            return False
+        try:
+            stored = decode_value(data)
+        except CBORError:
+            return False
+        return fits(self._traits.stored_shape, stored) and self._meets_constraints(stored)
 
     def _check_round_trip(self, value: Any, data: bytes) -> None:
         stored = decode_value(data)
@@ -118,14 +146,23 @@ class TypedCodec:
 
 
 class _Traits(NamedTuple):
-    """The properties of a type for which restoring a value may need an extra pass."""
+    """The properties of a type that decide which passes a value needs."""
 
     alias_pattern: re.Pattern[bytes] | None
     lenient_classes: frozenset[type]
+    shape: Shape
+    stored_shape: Shape
+    may_have_constraints: bool  # if it has a shape; only models and structs check them
 
 
 def _find_traits(kind: Any) -> _Traits:
-    return _Traits(alias_pattern(kind), lenient_classes(kind))
+    return _Traits(
+        alias_pattern(kind),
+        lenient_classes(kind),
+        shape=shape_of(kind, is_stored=False),
+        stored_shape=shape_of(kind, is_stored=True),
+        may_have_constraints=not all(map(is_dataclass, classes_in(kind))),
+    )
 
 
 _remembered_traits = lru_cache(maxsize=1024)(_find_traits)  # a transaction makes a new codec for each map that it opens

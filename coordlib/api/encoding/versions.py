@@ -4,9 +4,9 @@ Support for values that were written by another version of their class, as happe
 If a newer version of the application has added a field, an older one that reads and rewrites the value must not erase
 it. Maps with a `value_type` therefore call `merge` before they write, and `is_equal` to compare with an expected value.
 
-This module does not inspect class declarations. Instead, it decodes a stored value and encodes it again, which gives
-the *known* part of the value. Anything else in the stored value is *unknown*. The same rule therefore works for
-dataclasses, pydantic and msgspec, at any depth.
+Unless `shapes` shows that a stored value has exactly the declared fields, this module decodes it and encodes it again,
+which gives the *known* part of the value. Anything else in the stored value is *unknown*. This rule works for
+dataclasses, pydantic and msgspec, at any depth, and whatever code they run.
 
 A write is a three-way merge of the stored value, its known part and the new value. For example, if the stored value is
 `{"qty": 1, "note": "x"}` and this version's class has no `note`, the known part is `{"qty": 1}`. Writing `{"qty": 2}`
@@ -75,6 +75,8 @@ def merge(codec: TypedCodec, stored: bytes, new: bytes) -> bytes:
     Raises:
         Unfit: Those fields cannot be preserved.
     """
+    if codec.keeps_everything(stored):
+        return new
     known = _known_part(codec, stored)
     if known == stored:  # nothing is unknown
         return new

@@ -20,7 +20,7 @@ from typing import Any, Final, get_type_hints
 
 from coordlib.api.encoding.calls import CallCodec
 from coordlib.api.encoding.codec import decode_value, encode_value
-from coordlib.api.encoding.marks import read_marks
+from coordlib.api.encoding.marks import Marks, read_marks
 from coordlib.api.encoding.renames import find_rename
 from coordlib.api.encoding.unfit import Unfit
 from coordlib.api.transactions.service_errors import declared_by
@@ -125,12 +125,17 @@ class Operation:
         decoded = decode_value(payload)
         if type(decoded) is not list or len(decoded) != 2:  # it must be [args, kwargs]
             raise RemoteProtocolError("malformed arguments")
-        has_classes = self._types and any(codec.has_classes for codec in self._argument_codecs.values())
-        marks = read_marks(payload, decoded) if has_classes else {}
+        marks = None
+
+        def get_marks() -> Marks:
+            nonlocal marks
+            if marks is None:  # read them only once, and before an argument is changed
+                marks = read_marks(payload, decoded)
+            return marks
 
         def accept(codec: CallCodec, plain: Any) -> Any:
             try:
-                return codec.accept(plain, payload, marks)
+                return codec.accept(plain, payload, get_marks)
             except Unfit as unfit:
                 raise UsageError(
                     f"{self.name}() was not called: {unfit.place(codec.root)} does not fit its annotation: "

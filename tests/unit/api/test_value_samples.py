@@ -1,0 +1,96 @@
+"""Tests of the encoding of typed values, and of the checks that it may skip, on seeded samples."""
+
+import sys
+from datetime import UTC, datetime
+from decimal import Decimal
+from hashlib import sha256
+from itertools import count
+from typing import Any
+from uuid import UUID
+
+import pytest
+
+from coordlib.api.encoding import versions
+from coordlib.api.encoding.calls import CallCodec
+from coordlib.api.encoding.codec import decode_value
+from coordlib.api.encoding.shapes import fits, shape_of
+from coordlib.api.encoding.value_types import TypedCodec
+from tests.unit.api import value_samples as samples
+
+# These were recorded with an encoder that checked every value in full. Record them again only after changing a sample.
+DIGESTS = {
+    "anything": "4b4e1446a36342aa",
+    "floats": "c782e99dfba40a4b",
+    "dict": "3724afb928900c0e",
+    "line": "4ed4c6d76991468f",
+    "order": "e3324fcdc8661f88",
+    "tree": "c89a8432d740728d",
+    "generic": "d592718a0bce65c8",
+    "post_init": "5e1f574be4a32648",
+    "constructor": "3ab4fcc631878ba2",
+    "setter": "4ba00610f2f8c21a",
+    "init_var": "efc6290d5baa7300",
+    "mixed": "5a0186a4f75181c3",
+    "model": "0ab2331f361aa6d7",
+    "lowering_model": "9f4d1732289809d5",
+    "validated_model": "6f4cf1ae6e9dbe37",
+    "struct": "feab101c869c96d7",
+}
+
+TAGGED = [Decimal("1.5"), UUID(int=1), (datetime(2020, 1, 1, tzinfo=UTC), 1.0, Decimal(1))]
+ORDERS = [
+    samples.Order([samples.Line(1, extra=TAGGED)]),
+    samples.OrderModel(lines=[samples.LineModel(extra=TAGGED)]),
+    samples.OrderStruct([samples.LineStruct(extra=TAGGED)]),
+]
+
+
+@pytest.mark.parametrize("name", samples.SAMPLES)
+def test_the_same_samples_are_accepted_and_give_the_same_bytes(name):
+    results = list(samples.results(name, 200))
+    assert sha256(repr(results).encode()).hexdigest()[:16] == DIGESTS[name]
+
+
+@pytest.mark.parametrize("order", ORDERS, ids=["dataclass", "pydantic", "msgspec"])
+def test_a_class_that_only_declares_its_fields_needs_no_round_trip(order):
+    stored = decode_value(TypedCodec(type(order)).encode(order))
+    assert fits(shape_of(type(order), is_stored=False), order)
+    assert fits(shape_of(type(order), is_stored=True), stored)
+    assert not fits(shape_of(type(order), is_stored=True), stored | {"unknown": 1})
+
+
+@pytest.mark.parametrize(
+    "value",
+    [*ORDERS, samples.Point(1), TAGGED],
+    ids=["dataclass", "pydantic", "msgspec", "named tuple", "built-in types"],
+)
+def test_ctrl_c_is_never_lost_while_a_value_is_encoded(value):
+    """Python raises it in any function, including those that cbor2 calls and whose errors it ignores or wraps."""
+    kind = Any if value is TAGGED else type(value)
+    codec = TypedCodec(kind)
+    call_codec = CallCodec(kind, "argument", kind)
+
+    def write():
+        data = codec.encode(value)
+        versions.merge(codec, data, data)
+        call_codec.encode(value)
+
+    def interrupt(frame, event, _):
+        nonlocal calls_left
+        if event == "call":
+            calls_left -= 1
+            if not calls_left:
+                raise KeyboardInterrupt
+
+    write()  # fills the caches
+    for number in count(1):
+        calls_left = number
+        sys.setprofile(interrupt)
+        try:
+            write()
+        except KeyboardInterrupt:
+            continue
+        finally:
+            sys.setprofile(None)
+        break
+    assert calls_left > 0, f"the interrupt in call {number} was lost"
