@@ -28,6 +28,14 @@ class StreamPlace(NamedTuple):
         """Return the position of the last event whose version is a multiple of `STRIDE` ** `level`."""
         return int.from_bytes(self.trail[8 * level : 8 * level + 8])
 
+    def adjacent_count(self) -> int:
+        """Return the number of events up to this one that the trail shows to have no other stream's in between."""
+        since_level_1 = self.version % STRIDE
+        level_1 = self.position(1)
+        if not level_1:  # the trail has only one level
+            return 1
+        return since_level_1 + 1 if self.position() - level_1 == since_level_1 else 1
+
 
 def levels_pointing_to(version: int) -> int:
     """Return the number of trail levels that point to the event with this version."""
@@ -40,4 +48,5 @@ def levels_pointing_to(version: int) -> int:
 def place_before(event: bytes) -> StreamPlace:
     """Return the place in the stream that immediately precedes a stored event."""
     version, _stream_size, levels = VERSION_AND_SIZES.unpack_from(event)
-    return StreamPlace(version - 1, event[EVENT_HEADER.size : EVENT_HEADER.size + 8 * levels])
+    trail = event[EVENT_HEADER.size : EVENT_HEADER.size + 8 * levels]
+    return tuple.__new__(StreamPlace, (version - 1, trail))  # twice as fast as the constructor

@@ -62,6 +62,7 @@ While there are n files, the newest counts as full at n / GROWTH_STEPS of the fu
 
 COPY_SIZE = 256 << 10  # bytes of intact events that one step of a repair copies
 READ_EVENTS_MAX = 4096  # the most events that one call to `read` returns
+UNCHECKED_READ_SIZE = 64 << 10  # a read of up to this many bytes does not ask for the size of its file
 OPEN_FILES_MAX = 4  # the active file may stay open in addition
 REMOVALS_MAX = 1
 """The maximum number of files that one call to `drop` removes. Removing 64 MiB takes several ms on ext4."""
@@ -472,8 +473,10 @@ class EventFiles:
             # Read as many events as fit in `size_bytes_max`, but at least one.
             count = max(1, bisect_right(offsets, start_offset + size_bytes_max) - 1)
             # The index has no checksum, because a wrong offset makes the event fail its own checksum.
-            # A wrong offset may be huge or out of order, though, so keep the read within the file.
-            stop_offset = min(max(offsets[1], offsets[count]), opened.file.size())
+            # A wrong offset may be huge or out of order, though, so keep a large read within the file.
+            stop_offset = max(offsets[1], offsets[count])
+            if stop_offset - start_offset > UNCHECKED_READ_SIZE:
+                stop_offset = min(stop_offset, opened.file.size())
             data = opened.file.pread(max(0, stop_offset - start_offset), start_offset)
         except OSError as exc:
             # An unreadable or missing file can be repaired. Any other error makes the whole storage fail.

@@ -98,7 +98,7 @@ class ReadingOne(Reading):
 
     def _page_gen(self) -> OpGen[list[RecordedEvent]]:
         # With a filter, it is not known how many events must be read to find enough.
-        limit = machine.PAGE_EVENTS_MAX if self._filter.names else self._events_left
+        limit = machine.PAGE_EVENTS_MAX if self._filter.names else min(self._events_left, machine.PAGE_EVENTS_MAX)
         page = yield from self._backend.page_gen(
             self._stream, self._after, self._before, is_backward=self._is_backward, limit=limit, revision=self._revision
         )

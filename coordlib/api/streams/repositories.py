@@ -47,7 +47,7 @@ from coordlib.api.streams.states import copy_state, find_difference
 from coordlib.config.model import plain_name
 from coordlib.errors import CoordError, FlavourError, RevisionCompacted, UsageError, ValueUnreadable, VersionConflict
 from coordlib.machine.limits import Limits
-from coordlib.machine.streams import PAGE_EVENTS_MAX
+from coordlib.machine.streams import PAGE_EVENTS_MAX, SCAN_EVENTS_MAX
 from coordlib.operations.request import OpGen
 
 __all__ = ["Aggregates", "AsyncAggregates"]
@@ -141,7 +141,7 @@ class _AggregatesBase(Generic[A]):
         events: list[RecordedEvent] = []  # newest first
         snapshot = None
         # If snapshots are checkpoints, the first page usually reaches the latest one.
-        limit = self._snapshot_every + 1 if self._trusts_snapshots else PAGE_EVENTS_MAX
+        limit = self._snapshot_every + 1 if self._trusts_snapshots else SCAN_EVENTS_MAX
         # The leader answers for the first page. Any member that has reached its revision may answer for the others.
         revision = 0
         while True:

@@ -11,7 +11,7 @@ from coordlib.errors import QuotaExceeded, RemoteProtocolError, RevisionCompacte
 from coordlib.machine.limits import Limits
 from coordlib.machine.stream_events import StoredEvent
 from coordlib.machine.stream_trails import STRIDE
-from coordlib.machine.streams import ANY, APPEND_IDS_MAX, EXISTS, NO_STREAM, PAGE_EVENTS_MAX, Streams
+from coordlib.machine.streams import ANY, APPEND_IDS_MAX, EXISTS, NO_STREAM, PAGE_EVENTS_MAX, PAGE_READS_MAX, Streams
 from coordlib.machine.transaction_replies import TxStatus
 from coordlib.machine.transactions import Transactions
 from tests.support.harnesses.machine import restore, snapshot
@@ -149,26 +149,66 @@ def _all_events(driver: StreamDriver) -> list[bytes]:
         found += events
 
 
+def _record_reads(driver: StreamDriver, file_events: int = 1 << 20) -> list[int]:
+    """Return a list that records the number of events in each read from storage, which stops at the end of a file."""
+    reads = []
+
+    class Recording:
+        first = 1
+
+        def read(self, position: int, count_max: int, size_bytes_max: int) -> list[bytes]:
+            events = driver.events.read(position, min(count_max, file_events - position % file_events), size_bytes_max)
+            reads.append(len(events))
+            return events
+
+    driver.machine._context.events = Recording()
+    return reads
+
+
 def test_an_old_version_is_found_with_few_reads() -> None:
     driver = StreamDriver()
     for _ in range(10):
         driver.add(count=1000)
-    reads = 0
-
-    class Counting:
-        first = 1
-
-        def read(self, position: int, count_max: int, size_bytes_max: int) -> list[bytes]:
-            nonlocal reads
-            reads += 1
-            return driver.events.read(position, count_max, size_bytes_max)
-
-    driver.machine._context.events = Counting()
+    reads = _record_reads(driver)
     for version in (1, 500, 5000, 9999):
-        reads = 0
+        reads.clear()
         assert driver.read(ORDER, version - 1, limit_events=1) == ([version], True)
         # Few reads are needed because each event links to much earlier events of its stream, as in a skip list.
-        assert reads < 3 * STRIDE + 5
+        assert len(reads) < 3 * STRIDE + 5
+
+
+def test_adjacent_events_are_read_together() -> None:
+    driver = StreamDriver()
+    driver.add(count=1000)
+    reads = _record_reads(driver)
+    assert driver.read(is_backward=True, limit_events=1000) == (list(range(1000, 0, -1)), False)
+    assert len(reads) < 100
+
+
+def test_a_backward_page_of_scattered_events_takes_a_limited_number_of_reads() -> None:
+    driver = StreamDriver()
+    for _ in range(200):
+        driver.add()
+        driver.add(b"other")
+    reads = _record_reads(driver)
+    assert driver.read(is_backward=True, limit_events=1000) == (list(range(200, 200 - PAGE_READS_MAX, -1)), True)
+    assert reads == [1] * PAGE_READS_MAX
+
+
+def test_large_adjacent_events_are_not_read_again_and_again() -> None:
+    driver = StreamDriver()
+    driver.add(count=3 * STRIDE - 1, size=1000)
+    reads = _record_reads(driver)
+    versions, _is_more = driver.read(is_backward=True, limit_bytes=25_000)
+    assert sum(reads) <= 2 * len(versions) + 1
+
+
+@pytest.mark.parametrize("file_events", [1, 7, 50])
+def test_adjacent_events_may_lie_in_several_files(file_events: int) -> None:
+    driver = StreamDriver()
+    driver.add(count=120)
+    _record_reads(driver, file_events)
+    assert driver.read() == (list(range(1, 121)), False)
 
 
 def test_pages_are_limited_by_event_count_and_size() -> None:
