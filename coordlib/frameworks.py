@@ -15,8 +15,8 @@ application sets it up itself, and in `coordlib.integrations` if coordlib does s
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Final, Protocol
 
@@ -114,23 +114,25 @@ callback_cleanups: Final[ContextVar[dict[object, Callable[[], None]] | None]] = 
 """The connections that the running callback has used, each with its clean-up function, or None outside a callback."""
 
 
-@contextmanager
-def like_a_request() -> Iterator[None]:
+class like_a_request:  # not a `contextmanager`, which is several times slower, because this runs for each event
     """
-    Look after the frameworks' connections while coordlib runs a callback.
+    A block that looks after the frameworks' connections while coordlib runs a callback.
 
     A framework only replaces broken and old connections around a web request. Without this, a thread or task that
     serves no requests would keep a broken connection for ever.
 
     Enter this block outside the callback's own context, so that a clean-up can keep a connection for the next callback.
     """
-    CALLBACK.fire()
-    outer = callback_cleanups.get()
-    cleanups: dict[object, Callable[[], None]] = {}
-    callback_cleanups.set(cleanups)
-    try:
-        yield
-    finally:
-        callback_cleanups.set(outer)
-        for clean_up in list(cleanups.values()):
+
+    __slots__ = ("_cleanups", "_outer")
+
+    def __enter__(self) -> None:
+        CALLBACK.fire()
+        self._outer = callback_cleanups.get()
+        self._cleanups: dict[object, Callable[[], None]] = {}
+        callback_cleanups.set(self._cleanups)
+
+    def __exit__(self, *_: object) -> None:
+        callback_cleanups.set(self._outer)
+        for clean_up in list(self._cleanups.values()):
             clean_up()

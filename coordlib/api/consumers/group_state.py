@@ -247,4 +247,4 @@ def error_text(error: Exception) -> str:
 
 def partition_of(stream: str) -> str:
     # The positions that are stored on disk depend on this mapping, so it must not change.
-    return str(crc32(stream.encode()) % PARTITIONS)
+    return ALL_PARTITIONS[crc32(stream.encode()) % PARTITIONS]

@@ -125,14 +125,16 @@ class Handlers:
         first tries that message again, and does not call a handler that has already returned.
         """
         owed = self._take(event) or OwedMessages()
-        attempt = owed.attempt_gen(Do(partial(self._call, event), partial(self._call_async, event)))
+        call_handler = in_own_context(partial(self._call, event), partial(self._call_async, event))
         try:
-            # The whole attempt is isolated, because it may also call hooks that an earlier one has left.
-            yield in_own_context(partial(run, self._node, attempt), partial(arun, self._node, attempt))
+            yield from owed.attempt_gen(call_handler, self._isolate)
         except Exception:
             self._keep(event, owed)
             raise
         owed.is_open = False
+
+    def _isolate(self, operation: OpGen[None]) -> Do:
+        return in_own_context(partial(run, self._node, operation), partial(arun, self._node, operation))
 
     def _take(self, event: Event) -> OwedMessages | None:
         """Remove and return what the previous attempt at `event` has left."""

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 from contextvars import ContextVar
 from typing import Final
 
@@ -63,26 +62,33 @@ class OwedMessages:
         """True if a new record would serve the next attempt just as well."""
         return not (self._has_handler_returned or self._messages or self.unfinished)
 
-    def attempt_gen(self, call_handler: Do) -> OpGen[None]:
-        """Make one attempt at the event: publish what is owed, and call the handler unless it has done its part."""
+    def attempt_gen(self, call_handler: Do, isolate: Callable[[OpGen[None]], Do]) -> OpGen[None]:
+        """
+        Make one attempt at the event: publish what is owed, and call the handler unless it has done its part.
+
+        Args:
+            isolate: A function that makes an operation run in its own context. Publishing may call hooks.
+        """
         self.loop = running_loop()
         token = current_owed_messages.set(self)
         try:
             if not self.is_blank:
-                yield from self._publish_gen()
+                yield isolate(self._publish_gen())
             if self._loss or not self._has_handler_returned:
                 self._loss = ""
                 self._has_handler_returned = False
                 yield call_handler
                 self._has_handler_returned = True
                 if self._messages or self.unfinished:
-                    yield from self._publish_gen()
+                    yield isolate(self._publish_gen())
             if self._loss:
                 raise CoordError(self._loss)
         finally:
             # If an unfinished task is garbage-collected, this runs in another context, where `reset` raises ValueError.
-            with suppress(ValueError):
+            try:
                 current_owed_messages.reset(token)
+            except ValueError:
+                pass
 
     def _publish_gen(self) -> OpGen[None]:
         """Publish the recorded messages in order. Raise `CoordError` at the first that fails, and keep the rest."""

@@ -192,12 +192,12 @@ class FeedIterator(FeedIteratorBase[T], Iterator[T]):
     """A blocking iterator over a feed. Only one thread may use it at a time."""
 
     def __next__(self) -> T:
-        while not self._found and not self._has_ended:
+        while not self._has_ended:
+            if self._found:
+                return self._take()
             with self._interruptible_wait():
                 self._node.run(self._wait_gen())
-        if self._has_ended or not self._found:
-            raise StopIteration
-        return self._take()
+        raise StopIteration
 
     def __enter__(self) -> Self:
         return self
@@ -215,12 +215,12 @@ class AsyncFeedIterator(FeedIteratorBase[T], AsyncIterator[T], AsyncBlock):
     """
 
     async def __anext__(self) -> T:
-        while not self._found and not self._has_ended:
+        while not self._has_ended:
+            if self._found:
+                return self._take()
             with self._interruptible_wait():
                 await self._node.arun(self._wait_gen())
-        if self._has_ended or not self._found:
-            raise StopAsyncIteration
-        return self._take()
+        raise StopAsyncIteration
 
     async def __aenter__(self) -> Self:
         await self._node.arun(self._fetch_start_gen())
