@@ -55,6 +55,21 @@ How long a worker processes events before it acknowledges them all in one write.
 A running handler is allowed to finish.
 """
 
+LINGER_MS: Final = 5
+"""
+How long a worker waits for further events before it ends its round early, so that `ConsumerGroup.wait` returns soon.
+
+An acknowledgement writes every claim, so the round still ends at least `ROUND_MS` after the previous one with events.
+"""
+
+PAGE_MS: Final = 2 * ROUND_MS
+"""
+How long the handlers should take for one page of events, which determines the size of the next.
+
+The rest of a page is discarded at the end of a round, so that a worker never calls handlers for a stream that was
+deleted long ago. Slow handlers therefore get small pages. One page should still fill a round, as each costs a write.
+"""
+
 
 class _Retry(NamedTuple):
     """An event that is waiting to be retried, and that blocks its partition until then."""
@@ -94,6 +109,7 @@ class GroupWorker:
         self._held = HeldStreams(group, self._claims, self._types, self, warn)
         self._subscription = self._subscribe()
         self._retries: dict[str, _Retry] = {}  # by partition
+        self._early_end_ms = 0  # the next round does not end early before this time
 
     def stop(self) -> None:
         """Ask the worker to stop once it has processed the current event. This method is thread-safe."""
@@ -217,9 +233,11 @@ class GroupWorker:
                 return
         wait_until_ms = max(resume_ms, self._clock() + ROUND_MS)
         is_page_complete = True
+        early_end_ms = self._early_end_ms
+        linger_until_ms = FOREVER_MS
         while True:
             now_ms = self._clock()
-            if not is_page_complete or now_ms >= end_ms or self.is_stopped:
+            if not is_page_complete or now_ms >= min(end_ms, linger_until_ms) or self.is_stopped:
                 return
             ready = self._ready(owned)
             retries_ms = [retry.due_ms for retry in self._retries.values() if retry.due_ms > now_ms]
@@ -229,11 +247,14 @@ class GroupWorker:
                 self._subscription.seek(self._subscription.position)
                 yield Pause(ROUND_MS / 1000)
                 return
-            events = yield from self._fetch_gen(ready, until_ms=min([end_ms, wait_until_ms, *retries_ms]))
+            events = yield from self._fetch_gen(ready, min(end_ms, linger_until_ms, wait_until_ms, *retries_ms))
             yield from self._check_first_events_gen(ready)
             end_ms = min(end_ms, self._clock() + ROUND_MS)
-            is_page_complete = yield from self._process_page_gen(events, owned, ready, end_ms)
+            is_page_complete = yield from self._process_page_gen(events, owned, set(ready), end_ms)
             end_ms = min(end_ms, resume_ms)
+            if events:
+                linger_until_ms = max(self._clock() + LINGER_MS, early_end_ms)
+                self._early_end_ms = min(end_ms, linger_until_ms) + ROUND_MS
 
     def _has_backlog_gen(self, owned: list[str]) -> OpGen[bool]:
         """Return True if one of the `owned` partitions has events that it could process now."""
@@ -245,7 +266,7 @@ class GroupWorker:
         now_ms = self._clock()
         return [each for each in owned if each not in self._retries or self._retries[each].due_ms <= now_ms]
 
-    def _process_page_gen(self, events: list[Event], owned: list[str], ready: list[str], end_ms: int) -> OpGen[bool]:
+    def _process_page_gen(self, events: list[Event], owned: list[str], ready: set[str], end_ms: int) -> OpGen[bool]:
         """
         Handle the events of the `ready` partitions in one *page*, which is the result of a fetch from all partitions.
 
@@ -253,49 +274,55 @@ class GroupWorker:
         False if the round has to end before the end of the page.
 
         Each attempt is recorded in the claim first, to protect the group from an event whose handler kills the process.
-        To save writes, one record normally covers the whole page. If the worker dies, each event of that page becomes a
-        *suspect*. The next owner records every attempt at a suspect separately, which singles out the one that kills.
+        To save writes, one record in each partition of the page normally covers all its events. If the worker dies,
+        they become *suspects*. The next owner records every attempt at a suspect separately, which singles out the one
+        that kills.
         """
         claims = self._claims
+        began_ms = self._clock()
         owners = dict.fromkeys(owned, claims.name)
+        partitions = [partition_of(event.stream) for event in events]
         page_done_up_to = self._subscription.position  # the end of the page, unless the loop stops early
-        has_reached_end = True
+        share_done = 1.0
         is_page_recorded = False  # the claims record an attempt at this whole page
-        for event in events:
-            partition = partition_of(event.stream)
+        for index, (event, partition) in enumerate(zip(events, partitions, strict=True)):
+            position = event.position
             progress = claims.progress[partition]
-            if partition not in ready or progress.is_done(event.position) or not self._is_next(event):
+            if partition not in ready or progress.is_done(position) or not self._is_next(event):
                 continue
-            earlier_attempts = progress.attempts.get(event.position, 0)
-            is_suspect = earlier_attempts > 0 or reaches(progress.suspect_up_to, event.position)
+            earlier_attempts = progress.attempts.get(position, 0)
+            is_suspect = earlier_attempts > 0 or reaches(progress.suspect_up_to, position)
             may_attempt = self.may_call() and self._clock() < end_ms
 
             # Record the attempt. If that write is refused, this worker may have lost its partitions, and must stop too.
             if may_attempt and is_suspect:
-                progress.attempts[event.position] = earlier_attempts + 1
+                progress.attempts[position] = earlier_attempts + 1
                 may_attempt = yield from claims.store_gen(owners)
                 is_page_recorded = False  # that write has replaced this worker's record of the page, if it had one
             elif may_attempt and not is_page_recorded:
-                may_attempt = yield from claims.store_gen(owners, attempted_up_to=events[-1].position)
+                attempted = {each: claims.name for each in dict.fromkeys(partitions[index:]) if each in ready}
+                may_attempt = yield from claims.store_gen(attempted, attempted_up_to=events[-1].position)
                 is_page_recorded = True
             if not may_attempt:
                 if is_suspect:
-                    progress.attempts[event.position] = earlier_attempts
+                    progress.attempts[position] = earlier_attempts
                 page_done_up_to = just_before(event.position)
-                has_reached_end = False
+                share_done = index / len(events)
                 break
 
             is_done = yield from self._handle_gen(partition, event, earlier_attempts + 1)
             if is_done:
-                progress.advance(event.position)
-                progress.called_up_to = latest(progress.called_up_to, event.position)
+                progress.advance(position)
+                progress.called_up_to = latest(progress.called_up_to, position)
             else:
-                progress.advance(just_before(event.position))
+                progress.advance(just_before(position))
                 ready.remove(partition)
         # The partitions without a failure also move past the events of other partitions and of unhandled types.
         for partition in ready:
             claims.progress[partition].advance(page_done_up_to)
-        return has_reached_end
+        if share_done:  # otherwise nothing is known about the speed of the handlers
+            self._subscription.scale(share_done * PAGE_MS / max(1, self._clock() - began_ms))
+        return share_done == 1
 
     def _is_next(self, event: Event) -> bool:
         """Return True if the group wants `event`, and no earlier event of its stream is held."""
@@ -366,7 +393,7 @@ class GroupWorker:
                 self._retries[partition] = _Retry(event.position, self._clock() + ROUND_MS, error)
             return is_held
         failure: Exception | None
-        has_killed = self._has_killed_workers(partition, event, attempt - 1)
+        has_killed = attempt > 1 and self._has_killed_workers(partition, event, attempt - 1)
         if has_killed:
             failure = RuntimeError(WORKER_DIED)
         else:

@@ -20,7 +20,7 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final
 
 from coordlib.api.base import Node
@@ -162,12 +162,16 @@ class ShardsFeed(Feed):
     between fetches.
 
     Each fetch returns the items of one shard, rotating among the shards that have answered.
+
+    Args:
+        question: As for `Feed`, but it takes the index of a shard, and that shard's part of the cursor.
     """
 
     def __init__(
-        self, node: Node, question: Callable[[int], bytes], since: int, keep: Callable[[Any], bool] | None = None
+        self, node: Node, question: Callable[[int, int], bytes], since: int, keep: Callable[[Any], bool] | None = None
     ) -> None:
-        super().__init__(node, question, since, keep)
+        super().__init__(node, partial(question, 0), since, keep)
+        self._question_to_shard = question
         self._router = Router(node, home=lambda: node)  # sends each poll to the shard in its `to`
         self._polls: dict[int, Request] = {}  # by shard, oldest first
         # The latest poll that ends at its caller's `until_ms`, before the request timeout. Its NoQuorum is not raised.
@@ -214,7 +218,7 @@ class ShardsFeed(Feed):
         `is_short` means that `deadline_ms` is the caller's own, shorter deadline, so a timeout is not an error.
         """
         previous = self._polls.get(index)
-        body = self._question(part_of(self.since, index))
+        body = self._question_to_shard(index, part_of(self.since, index))
         if previous is not None:
             # `fill_gen` relies on the poll of shard 0 to complete by the caller's deadline.
             would_end_too_late = index == 0 and not previous.reply and previous.deadline_ms > deadline_ms

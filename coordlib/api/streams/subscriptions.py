@@ -39,14 +39,17 @@ from coordlib.wire.messages import LONG_POLL_MS, RequestKind
 __all__ = ["AsyncSubscription", "BatchSubscription", "Subscription"]
 
 FETCH_BYTES: Final = 256 * 1024
+FETCH_BYTES_MIN: Final = 1024
+"""The bounds of the size of the events that one poll examines. It is only reduced by `BatchSubscription.scale`."""
+
 # Sends a query to every shard, and merges the replies into a list of each shard's newest position.
 _NEWEST_OF_EACH: Final = AllShards(lambda spans: [EventSpan.from_fields(span).newest for span in spans])
 
 
 @lru_cache(maxsize=4)
-def _encode_query(category: bytes | None, types: tuple[str, ...], is_whole: bool, after: int) -> bytes:
+def _encode_query(category: bytes | None, types: tuple[str, ...], is_whole: bool, after: int, size_bytes: int) -> bytes:
     """Encode the query for the events after `after`. It is cached, because a feed builds the same query repeatedly."""
-    return Streams.feed.encode(after, category, types, FETCH_BYTES, is_whole)
+    return Streams.feed.encode(after, category, types, size_bytes, is_whole)
 
 
 class _SubscriptionBase(FeedIteratorBase[Event]):
@@ -68,7 +71,12 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
         self._filter = event_filter
         encoded_category = encode_category(category)
         node = root_of(node)
-        query_after = partial(_encode_query, encoded_category, tuple(event_filter.names), is_whole)
+        names = tuple(event_filter.names)
+        fetch_bytes: dict[int, int] = {}  # by shard
+        self._fetch_bytes = fetch_bytes
+
+        def query(shard: int, after: int) -> bytes:
+            return _encode_query(encoded_category, names, is_whole, after, fetch_bytes.get(shard, FETCH_BYTES))
 
         def is_wanted(stored: bytes) -> bool:
             return event_filter.is_wanted(unpack(stored))
@@ -77,8 +85,10 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
         # `Invoice` both inherit the event `cancelled`, a subscription to `Order.cancelled` receives the events of both,
         # and has to drop those of invoices itself (see `selection`).
         local_filter = is_wanted if event_filter.depends_on_stream else None
-        feed_class = Feed if node.shard_count == 1 else ShardsFeed
-        feed = feed_class(node, query_after, after or 0, local_filter)
+        if node.shard_count == 1:
+            feed = Feed(node, partial(query, 0), after or 0, local_filter)
+        else:
+            feed = ShardsFeed(node, query, after or 0, local_filter)
         super().__init__(node, feed, has_start=after is not None)
         self._gate = Gate(node, self._feed)
 
@@ -162,6 +172,12 @@ class BatchSubscription(_SubscriptionBase):
         self._gate.wait = None
         self._feed.found.clear()
 
+    def scale(self, factor: float) -> None:
+        """Make the next batches from the shard of the last one `factor` times as large, within the bounds."""
+        shard = self._feed.shard
+        size_bytes = int(factor * self._fetch_bytes.get(shard, FETCH_BYTES))
+        self._fetch_bytes[shard] = max(FETCH_BYTES_MIN, min(size_bytes, FETCH_BYTES))
+
     def batch_gen(self, until_ms: int = FOREVER_MS) -> OpGen[list[Event]]:
         """Wait for the next batch of events. Return an empty list if none can be delivered in the time of a poll."""
         if not self._feed.found:
@@ -173,7 +189,8 @@ class BatchSubscription(_SubscriptionBase):
             if self._node.clock() >= until_ms:
                 break
         events = []
-        while found := self._found:  # read again each time, because the gate may hold back any of the events
+        found = self._feed.found
+        while found and not self._gate.is_closed:  # the gate may hold back any of the events
             events.append(self._filter.wrap(unpack(found.popleft(), self._feed.shard)))
         return events
 
