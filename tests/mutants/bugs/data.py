@@ -143,7 +143,7 @@ MUTANTS = (
     Mutant(
         "unhandled-events-are-acknowledged",
         "a consumer stops partway through a page of events, but acknowledges the whole page",
-        Seeds(0),
+        Seeds(3),
         [
             Edit(
                 "coordlib.api.consumers.group_worker:GroupWorker._process_page_gen",
