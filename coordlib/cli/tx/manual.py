@@ -15,7 +15,7 @@ from __future__ import annotations
 import argparse
 from typing import Final
 
-from coordlib.cli.ids import time_ms
+from coordlib.cli.options import time_ms
 from coordlib.cli.output import format_time, show
 from coordlib.cli.tx.client import TxBranch, TxClient, TxState, parse_bqual
 from coordlib.cli.tx.texts import describe_branch, describe_note, describe_outcome
