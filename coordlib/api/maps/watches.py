@@ -22,7 +22,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
 from datetime import UTC, datetime
-from functools import partial
+from functools import lru_cache, partial
 from inspect import isawaitable, iscoroutinefunction
 from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 
@@ -102,6 +102,11 @@ class Change(NamedTuple, Generic[K, V]):
 def _is_from_reload(row: ChangeRow) -> bool:
     """Return True if a reload made up `row`. Every change that comes from the cluster has a date."""
     return row.date_ms is None
+
+
+@lru_cache(maxsize=1)  # the changes of one write have the same date
+def _time_of(date_ms: int) -> datetime:
+    return datetime.fromtimestamp(date_ms / 1000, UTC)
 
 
 class _OverdueWatches(set[object]):
@@ -314,13 +319,12 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
 
     def _to_item(self, found: Any) -> Change[K, V]:
         row = ChangeRow(*found)
+        if self._known_keys is not None:
+            self._known_keys.apply(row)  # even if the value turns out to be unreadable
         key: K = decode_key(row.key)
         new = None if row.new_record is None else row.new_record[VALUE_AT:]
         old = None if row.old_record is None else row.old_record[VALUE_AT:]
-        if row.date_ms is None:
-            time = datetime.now(UTC)  # the change comes from a reload
-        else:
-            time = datetime.fromtimestamp(row.date_ms / 1000, UTC)
+        time = datetime.now(UTC) if row.date_ms is None else _time_of(row.date_ms)  # a reload has no date
         value, previous = self._decode_values(key, new, old)
         return Change(Revision(row.revision), time, key, value, previous)
 
@@ -380,7 +384,7 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
                     has_missed_changes = False
                 elif self._needs_initial_reload:
                     yield from self._reload_at_start_gen()
-                yield from self._deliver_next_gen()
+                yield from self._deliver_batch_gen()
             except ClusterClosed, ForkedError:
                 return
             except ValueUnreadable:
@@ -397,23 +401,20 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
                 self._log_exception("the watch has stopped because of an error")
                 return
 
-    def _deliver_next_gen(self) -> OpGen[None]:
-        """Wait for the next change and pass it to the callback. Raise `ClusterClosed` once closing has begun."""
+    def _deliver_batch_gen(self) -> OpGen[None]:
+        """Wait for changes and pass each to the callback. Raise `ClusterClosed` once closing has begun."""
         if self._change_in_callback is None:
             yield from self._wait_gen()
-        if self._is_closed:
-            return
-        # Entering the activity raises if the cluster object is closing. Take the change only afterwards, because
-        # `revision` counts a change as delivered as soon as it has been taken.
-        with self._new_callback_activity():
-            if self._is_closed:
-                return
-            if self._change_in_callback is None:
-                if self._known_keys is not None:
-                    self._known_keys.apply(ChangeRow(*self._found[0]))
-                self._change_in_callback = self._take()
-            yield from self._call_and_log_errors_gen(partial(self._on_change, self._change_in_callback))
-            self._change_in_callback = None
+        while not self._is_closed and (self._found or self._change_in_callback is not None):
+            # Entering the activity raises if the cluster object is closing. Take the change only afterwards, because
+            # `revision` counts a change as delivered as soon as it has been taken.
+            with self._new_callback_activity():
+                if self._is_closed:
+                    return
+                if self._change_in_callback is None:
+                    self._change_in_callback = self._take()
+                yield from self._call_and_log_errors_gen(partial(self._on_change, self._change_in_callback))
+                self._change_in_callback = None
 
     def _new_callback_activity(self) -> _CallbackActivity:
         """
