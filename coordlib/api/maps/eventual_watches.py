@@ -146,7 +146,8 @@ class _ReplicaWatchBase(WatchBase[K, V]):
         self._replica.unwatch(self._contents, self._watcher)
 
     def _interrupt(self) -> None:
-        """Do nothing, because `_wait_gen` wakes up every `CLOSE_CHECK_MS`, even during an outage."""
+        with self._replica.lock:
+            self._watcher.wake_consumer()
 
     def __del__(self) -> None:
         if hasattr(self, "_watcher"):  # the constructor may have raised
@@ -177,6 +178,8 @@ class _ReplicaWatchBase(WatchBase[K, V]):
             replica.collect_changes(watcher, complete)  # if there is no change yet, the next one calls `complete`
             if watcher.ready:
                 complete()
+            elif self._has_ended:  # the interruption came before `complete` was registered
+                self._interrupt()
 
         while not watcher.ready and not self._has_ended:
             if replica_of(node) is not replica:

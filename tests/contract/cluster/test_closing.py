@@ -321,7 +321,7 @@ def test_a_loop_that_stops_with_its_grant_ends_normally_at_closing(kind: str, ho
             closing = Background(close_later)
             list(items.stop_with(grant))
             assert grant.state == "held"
-            assert 5 <= time.monotonic() - began < 5 + 1.1  # in simulated time
+            assert 5 <= time.monotonic() - began < 5 + 0.1  # in simulated time
         closing.result()
 
     run_simulated(main)
