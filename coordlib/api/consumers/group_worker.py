@@ -59,7 +59,7 @@ LINGER_MS: Final = 5
 """
 How long a worker waits for further events before it ends its round early, so that `ConsumerGroup.wait` returns soon.
 
-An acknowledgement writes every claim, so the round still ends at least `ROUND_MS` after the previous one with events.
+An acknowledgement writes every claim, so a worker that keeps up still acknowledges only once in `ROUND_MS`.
 """
 
 PAGE_MS: Final = 2 * ROUND_MS
@@ -252,9 +252,11 @@ class GroupWorker:
             end_ms = min(end_ms, self._clock() + ROUND_MS)
             is_page_complete = yield from self._process_page_gen(events, owned, set(ready), end_ms)
             end_ms = min(end_ms, resume_ms)
-            if events:
+            if events and is_page_complete:
                 linger_until_ms = max(self._clock() + LINGER_MS, early_end_ms)
                 self._early_end_ms = min(end_ms, linger_until_ms) + ROUND_MS
+            elif events:  # the worker is behind, so the end of its backlog must not wait
+                self._early_end_ms = 0
 
     def _has_backlog_gen(self, owned: list[str]) -> OpGen[bool]:
         """Return True if one of the `owned` partitions has events that it could process now."""

@@ -128,3 +128,21 @@ def test_a_round_does_not_end_early_if_the_previous_one_has_just_acknowledged(
     pay(cluster, 1)
     worker.until(lambda: deadlines)
     assert deadlines[0] > worker.worker._clock() + 3_000_000
+
+
+@pytest.mark.threads_only("the test steps a worker manually")
+def test_the_end_of_a_backlog_is_acknowledged_early(cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    def recording_gen(subscription: BatchSubscription, until_ms: int) -> Any:
+        if len(worker.handled) == 3:
+            waits_ms.append(until_ms - worker.worker._clock())
+            worker.worker.stop()
+            return []
+        return (yield from batch_gen(subscription, until_ms))
+
+    waits_ms: list[int] = []
+    batch_gen = BatchSubscription.batch_gen
+    monkeypatch.setattr(BatchSubscription, "batch_gen", recording_gen)
+    cluster.stream("order-1").append([("Paid", {})] * 3)
+    worker = TimedWorker(cluster, handler_ms=group_worker.ROUND_MS // 2)  # the first round has time for two events
+    worker.until(lambda: waits_ms)
+    assert waits_ms == [group_worker.LINGER_MS]
