@@ -205,14 +205,13 @@ build/orm-suites/%/.unpacked: | $(VENV)/.created
 .PHONY: bench soak growth failover
 
 # The benchmark prefers the system's Python, because distributions optimise their builds and pyenv by default does not.
-# To run only some measurements, name them, as in ARGS="put lock". The modelled rows need root, and so does
-# ARGS="--round-trip-ms 1 --sync-ms 4 lock". ARGS="--publish readme" updates only the README's rows. Publishing needs
-# etcd 3.5 or later first on the PATH.
+# To run only some tables, name them, as in ARGS="locks maps". The modelled tables need root. ARGS=--publish runs every
+# row, and needs etcd 3.5 or later first on the PATH. See docs/reference/benchmarks.md.
 SYSTEM_PYTHON = $(shell PATH=$$(getconf PATH) command -v python3)
 BENCH_PYTHON ?= $(shell $(SYSTEM_PYTHON) -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null \
 	&& echo $(SYSTEM_PYTHON) || echo $(PYTHON))
 BENCH_VENV = build/bench-$(subst /,-,$(BENCH_PYTHON))
-bench: ## Compare coordlib with etcd, PostgreSQL, Redis and ZooKeeper, in about 35 minutes
+bench: ## Compare coordlib with etcd, PostgreSQL, Redis and ZooKeeper, in up to 30 minutes
 	@$(MAKE) --silent PYTHON=$(BENCH_PYTHON) VENV=$(BENCH_VENV) $(BENCH_VENV)/.group-test-integrations
 	@$(BENCH_VENV)/bin/python -m benchmarks $(ARGS)
 

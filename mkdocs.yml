@@ -134,6 +134,7 @@ nav:
       - reference/patches.md
       - reference/stability.md
       - reference/tested.md
+      - reference/benchmarks.md
       - reference/changelog.md
       - Python API: []
   - Internals:

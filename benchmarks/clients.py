@@ -18,9 +18,8 @@ from typing import Any, Final, Self
 
 import coordlib
 
-__all__ = ["SESSION_SECONDS", "VALUE", "AsyncCoordlib", "AsyncEtcd", "Coordlib", "Etcd", "lock_names"]
+__all__ = ["LONG_LEASE_SECONDS", "SESSION_SECONDS", "AsyncCoordlib", "AsyncEtcd", "Coordlib", "Etcd", "lock_names"]
 
-VALUE: Final = b"v" * 100
 KEYS: Final = 1000
 SESSION_SECONDS: Final = 10
 """The default `session_ttl` of coordlib."""
@@ -35,6 +34,12 @@ Without it, etcd waits 7 s for a put that was sent to the dead leader.
 
 _QUEUE: Final = {"key": b"queue/", "range_end": b"queue0"}
 lock_names: Final = (f"lock-{os.getpid()}-{number}" for number in count())
+_versions: Final = count()
+
+
+def _new_value() -> bytes:
+    """Return 100 bytes that differ from all earlier values, so that every overwrite is a change."""
+    return b"%50d%50d" % (os.getpid(), next(_versions))
 
 
 def _key(number: int) -> str:
@@ -50,13 +55,10 @@ class Coordlib:
         self._map = self._cluster.map("values")
         self._ids = self._cluster.ids()
 
-    def put(self, number: int, value: bytes = VALUE) -> None:
-        self._map.put(_key(number), value)
+    def put(self, number: int) -> None:
+        self._map.put(_key(number), _new_value())
 
     put_in_outage = put
-
-    def get(self, number: int) -> None:
-        self._map.get(_key(number))
 
     def mint(self, _: int) -> None:
         self._ids.mint()
@@ -70,15 +72,6 @@ class Coordlib:
 
     def contended_lock(self) -> AbstractContextManager[object]:
         return self._cluster.lock("contended")
-
-    def lock_without_wait(self, _: int) -> None:
-        lock = self._cluster.lock(next(lock_names))
-        lock.acquire()
-        lock.release(wait=False)
-
-    def watch(self, on_change: Callable[[Any], None]) -> None:
-        """Call `on_change` with each new value of the first key."""
-        self._watch = self._map.watch(_key(0), on_change=lambda change: on_change(change.value))
 
     def hold(self) -> Callable[[], bool]:
         """Acquire a lock and never release it. Return a function that checks whether the lock is still held."""
@@ -100,11 +93,7 @@ class AsyncCoordlib:
         self._map = cluster.map("values")
 
     async def put(self, number: int) -> None:
-        await self._map.put(_key(number), VALUE)
-
-    async def locked_put(self, number: int) -> None:
-        async with self._cluster.lock(next(lock_names)):
-            await self.put(number)
+        await self._map.put(_key(number), _new_value())
 
 
 class Etcd:
@@ -134,26 +123,21 @@ class Etcd:
         if not self._kv.Txn(rpc.TxnRequest(compare=[is_free], success=[take])).succeeded:
             raise RuntimeError(f"the lock {name!r} is not free")
 
-    def put(self, number: int, value: bytes = VALUE, timeout: float | None = None) -> None:
-        self._kv.Put(self._rpc.PutRequest(key=_key(number).encode(), value=value), timeout=timeout)
+    def put(self, number: int, timeout: float | None = None) -> None:
+        self._kv.Put(self._rpc.PutRequest(key=_key(number).encode(), value=_new_value()), timeout=timeout)
 
     def put_in_outage(self, number: int) -> None:
         while True:
             with suppress(self._grpc.RpcError):
                 return self.put(number, timeout=OUTAGE_TIMEOUT_SECONDS)
 
-    def get(self, number: int) -> None:
-        self._kv.Range(self._rpc.RangeRequest(key=_key(number).encode()))
-
     def mint(self, _: int) -> None:
-        self.put(0, b"")  # the revision is the id
+        self.put(0)  # the revision is the id
 
-    def lock(self, _: int, name: str = "") -> None:
-        key = (name or next(lock_names)).encode()
+    def lock(self, _: int) -> None:
+        key = next(lock_names).encode()
         self._acquire(key, self._lease)
         self._kv.DeleteRange(self._rpc.DeleteRangeRequest(key=key))
-
-    lock_without_wait = lock
 
     @contextmanager
     def free_lock(self) -> Iterator[None]:
@@ -183,24 +167,10 @@ class Etcd:
 
     @cached_property
     def _queue_deletions(self) -> Iterator[Any]:
-        return self._start_watch(**_QUEUE, filters=["NOPUT"])
-
-    def _start_watch(self, **options: object) -> Iterator[Any]:
-        request = self._rpc.WatchRequest(create_request=self._rpc.WatchCreateRequest(**options))
+        request = self._rpc.WatchRequest(create_request=self._rpc.WatchCreateRequest(**_QUEUE, filters=["NOPUT"]))
         responses: Iterator[Any] = self._rpc.WatchStub(self._channel).Watch(iter([request]))
         next(responses)  # confirms that the watch was created
         return responses
-
-    def watch(self, on_change: Callable[[bytes], None]) -> None:
-        """Call `on_change` with each new value of the first key."""
-        responses = self._start_watch(key=_key(0).encode())
-
-        def follow() -> None:
-            for response in responses:
-                for event in response.events:
-                    on_change(event.kv.value)
-
-        threading.Thread(target=follow, daemon=True).start()
 
     def hold(self) -> Callable[[], bool]:
         """
@@ -228,19 +198,10 @@ class AsyncEtcd:
     @classmethod
     async def open(cls, address: str) -> Self:
         host, port = address.split(":")
-        etcd = import_module("aetcd").Client(host, int(port))
-        return cls(etcd, await etcd.lease(LONG_LEASE_SECONDS))
+        return cls(import_module("aetcd").Client(host, int(port)))
 
-    def __init__(self, etcd: Any, lease: object) -> None:
+    def __init__(self, etcd: Any) -> None:
         self._etcd = etcd
-        self._lease = lease
 
     async def put(self, number: int) -> None:
-        await self._etcd.put(_key(number).encode(), VALUE)
-
-    async def locked_put(self, number: int) -> None:
-        name = next(lock_names).encode()
-        step = self._etcd.transactions
-        await self._etcd.transaction([step.create(name) == 0], [step.put(name, b"", lease=self._lease)], [])
-        await self.put(number)
-        await self._etcd.delete(name)
+        await self._etcd.put(_key(number).encode(), _new_value())

@@ -9,18 +9,16 @@ from __future__ import annotations
 
 import asyncio
 import random
-import struct
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count, pairwise
-from queue import SimpleQueue
 from time import monotonic, process_time, sleep, thread_time
 from typing import Any, Final
 
-from benchmarks.clients import VALUE
-
 Figures = list[float]
+Side = Callable[[float], Figures]
+"""A function that runs one round for the given number of seconds, and returns a figure for each row."""
 Turn = tuple[float, float, float]
 """The monotonic times at which a process asked for a lock, began its block, and finished the block."""
 
@@ -34,7 +32,6 @@ WORK_SECONDS: Final = 0.005
 """How long a lock is held in `lock_around_work`."""
 PAUSE_SECONDS: Final = 0.015
 """The pause before each lock in `lock_around_work`, during which the servers become idle."""
-_TIME: Final = struct.Struct("d")
 
 
 def percentiles(times: Iterable[float]) -> Figures:
@@ -189,26 +186,6 @@ def put_in_outage(client: Any) -> None:
     client.put_in_outage(0)
 
 
-def put_times(client: Any, puts: int) -> None:
-    """Write the current monotonic time, which all processes on a machine share, to the watched key `puts` times."""
-    for _ in range(puts):
-        client.put(0, _TIME.pack(monotonic()) + VALUE[_TIME.size :])
-        sleep(1 / CALLS_PER_SECOND)
-
-
-class Watcher:
-    """A client that watches the key that `put_times` writes, and records the delay of each change."""
-
-    def __init__(self, connect: Callable[[], Any]) -> None:
-        self._delays: SimpleQueue[float] = SimpleQueue()
-        self._client = connect()
-        self._client.watch(lambda value: self._delays.put(monotonic() - _TIME.unpack_from(value)[0]))
-
-    def delays(self, puts: int) -> Figures:
-        """Return the percentiles of the time from the start of a put to the callback."""
-        return percentiles(self._delays.get() for _ in range(puts))
-
-
 class Holders:
     """A set of idle clients, each of which holds one lock."""
 
@@ -225,10 +202,6 @@ class Holders:
 def begin_scene(_: object, scene: Callable[[], None]) -> None:
     """Run `scene` in a background thread of the application until the process exits."""
     threading.Thread(target=scene, daemon=True).start()
-
-
-def idle() -> None:
-    """Simulate an application that does nothing."""
 
 
 def busy() -> None:

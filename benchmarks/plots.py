@@ -9,13 +9,9 @@ from typing import Final
 import matplotlib
 from matplotlib.figure import Figure
 
-__all__ = ["new_figure", "panels", "save"]
+__all__ = ["panels", "save"]
 
-_WIDTH_INCHES: Final = 9
-
-
-def new_figure(height_inches: float) -> Figure:
-    return Figure(figsize=(_WIDTH_INCHES, height_inches), layout="constrained")
+_SIZE_INCHES: Final = (9, 2.8)
 
 
 def panels(
@@ -31,7 +27,7 @@ def panels(
 
     `lines` maps the label of each line to its samples. There is one sample per x value, with one number per panel.
     """
-    figure = new_figure(2.8)
+    figure = Figure(figsize=_SIZE_INCHES, layout="constrained")
     for index, title in enumerate(titles):
         axes = figure.add_subplot(1, len(titles), index + 1, title=title, xlabel=x_label)
         for label, samples in lines.items():

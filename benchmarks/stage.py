@@ -1,4 +1,4 @@
-"""The processes of one measurement: servers on the loopback interface, and workers that run the clients. Linux only."""
+"""The processes of a measurement: servers on the loopback interface, and workers that run the clients. Linux only."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from time import clock_gettime, monotonic, sleep
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import coordlib
 from benchmarks.clients import AsyncCoordlib, AsyncEtcd, Coordlib, Etcd
@@ -27,6 +27,8 @@ from examples.demo.hosts import kill_member, member_pids
 __all__ = ["CoordlibServers", "EtcdServers", "Servers", "Stage", "Worker", "cpu_seconds", "peak_memory_mb"]
 
 ANSWER_SECONDS_MAX: Final = 90
+
+_Shared = TypeVar("_Shared")
 
 
 def cpu_seconds(pid: int) -> float:
@@ -111,14 +113,30 @@ class Stage(ExitStack):
     Args:
         is_modelled: Whether this process runs under a `Model`. Servers then listen on all addresses of the model's
             private network, and databases are reached over TCP, because the model does not delay Unix sockets.
+        parent: The stage that owns the shared servers, if it is not this one.
     """
 
-    def __init__(self, *, is_quick: bool = False, is_modelled: bool = False) -> None:
+    def __init__(self, *, is_quick: bool = False, is_modelled: bool = False, parent: Stage | None = None) -> None:
         super().__init__()
         self.is_quick = is_quick
         self.is_modelled = is_modelled
         self.listen_host = "0.0.0.0" if is_modelled else HOST
         self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="coordlib-bench-")))
+        self._parent = parent
+        self._shared: dict[object, Any] = {}
+
+    def child(self) -> Stage:
+        """Return a stage that has its own processes, but uses this one's shared servers."""
+        return Stage(is_quick=self.is_quick, is_modelled=self.is_modelled, parent=self)
+
+    def shared(self, start: Callable[..., _Shared], *arguments: object) -> _Shared:
+        """Return the result of `start(stage, *arguments)`, which is called only once for a stage and its children."""
+        if self._parent is not None:
+            return self._parent.shared(start, *arguments)
+        if (start, arguments) not in self._shared:
+            self._shared[start, arguments] = start(self, *arguments)
+        result: _Shared = self._shared[start, arguments]
+        return result
 
     def start_postgresql(self) -> str:
         """Start a PostgreSQL server that syncs its writes, and return its connection string."""
@@ -157,6 +175,7 @@ class CoordlibServers:
 
     Attributes:
         address: The keyword arguments for `coordlib.connect`.
+        variables: The same settings as environment variables.
         connect, connect_async: Functions that create a client inside a worker.
         directories: The `data_dir` of each member.
     """
@@ -177,6 +196,11 @@ class CoordlibServers:
             )
         self.applications = dict(zip(members, stage.workers(*self._starts.values()), strict=True))
         self.address: dict[str, Any] = {"endpoints": list(members.values()), "cluster": "bench", "secret": secret}
+        self.variables = {
+            "COORDLIB_CLUSTER": "bench",
+            "COORDLIB_MEMBERS": ",".join(map("=".join, members.items())),
+            "COORDLIB_SECRET": secret,
+        }
         # The client finds the leader.
         self.connect = self.connect_to_follower = partial(Coordlib, self.address)
         self.connect_async = partial(AsyncCoordlib.open, self.address)

@@ -44,13 +44,11 @@ class ByHand:
     """
     Two open connections for each thread. Both branches prepare at the same time, and then commit at the same time.
 
-    Args:
-        etcd: The address of the etcd server that stores each decision between the two phases. Without one, the prepared
-            branches could not be finished if such a program died.
+    Between the two phases, the decision is stored in the etcd server at the address `etcd`.
     """
 
-    def __init__(self, dsns: list[str], threads: int, etcd: str | None) -> None:
-        self._etcd = None if etcd is None else Etcd(etcd)
+    def __init__(self, dsns: list[str], threads: int, etcd: str) -> None:
+        self._etcd = Etcd(etcd)
         self._pairs = [[psycopg.connect(dsn) for dsn in dsns] for _ in range(threads)]
         self._helpers = [ThreadPoolExecutor(1) for _ in range(threads)]
         self._xids = count()
@@ -65,5 +63,5 @@ class ByHand:
             other = self._helpers[thread].submit(getattr(second, phase))
             getattr(first, phase)()
             other.result()
-            if phase == "tpc_prepare" and self._etcd is not None:
+            if phase == "tpc_prepare":
                 self._etcd.put(number)

@@ -5,8 +5,8 @@ The two modules in this package add the alternatives to the shop's services, so 
 processes:
 
     orders     the shop's own implementation, without its event
-    by-hand    both services prepare, and then the caller commits and notifies the callee in a second request;
-               with ?etcd=ADDRESS, it first stores its decision there
+    by-hand    both services prepare, and then the caller commits and notifies the callee in a second request,
+               after storing its decision in the etcd server given by ?etcd=ADDRESS
     plain      each service commits independently
 """
 
@@ -35,14 +35,7 @@ def _remote_variables(stage: Stage) -> dict[str, str]:
     A model does not delay Unix sockets, so a service with its own member would be closer to coordlib than to etcd.
     PostgreSQL can keep its default port, because the model's network is private.
     """
-    address = CoordlibServers(stage).address
-    return {
-        "PGHOST": HOST,
-        "COORDLIB_MODE": "client",
-        "COORDLIB_CLUSTER": address["cluster"],
-        "COORDLIB_MEMBERS": ",".join(f"n{number}={each}" for number, each in enumerate(address["endpoints"], 1)),
-        "COORDLIB_SECRET": address["secret"],
-    }
+    return {"PGHOST": HOST, "COORDLIB_MODE": "client", **CoordlibServers(stage).variables}
 
 
 @contextmanager

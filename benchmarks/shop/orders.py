@@ -34,12 +34,11 @@ async def _place(session: AsyncSession, new: NewOrder, path: str) -> int:
 
 
 @app.post("/by-hand", status_code=201)
-async def by_hand(new: NewOrder, etcd: str = "") -> dict[str, str]:
+async def by_hand(new: NewOrder, etcd: str) -> dict[str, str]:
     async with AsyncSession(engine, twophase=True) as session:
         order_id = await _place(session, new, "/prepare")
         await session.run_sync(Session.prepare)
-        if etcd:
-            await _etcd_client(etcd).put(str(order_id).encode(), b"commit")
+        await _etcd_client(etcd).put(str(order_id).encode(), b"commit")
         _, response = await asyncio.gather(session.commit(), inventory.post(f"/commit/{order_id}"))
     response.raise_for_status()
     return {"id": str(order_id)}

@@ -4,24 +4,32 @@ from __future__ import annotations
 
 import math
 import os
+import re
+import shutil
 import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from xml.etree import ElementTree
+from types import SimpleNamespace
 
 import psutil
 import psycopg
 import pytest
 
-from benchmarks import loads, locks
+import coordlib
+from benchmarks import __main__ as program
+from benchmarks import loads, locks, measurements, report
 from benchmarks.clients import AsyncEtcd, Etcd
-from benchmarks.measurements import MEASUREMENTS, Measurement
+from benchmarks.features import Caller, Steps, maps, recipes
+from benchmarks.features.maps import CoordlibMaps
+from benchmarks.features.orders import Order
+from benchmarks.measurements import Measurement, Section
 from benchmarks.model import STANDARD, Model, ModelError
 from benchmarks.popular import Callee, CallerByHand
-from benchmarks.report import PAGES, RECORD, ROOT, Record, Report, Row, write_plot
+from benchmarks.report import CONTROL, PAGES, RECORD, ROOT, SUMMARY, Record, Row, Table
+from benchmarks.sections import SECTIONS
 from benchmarks.servers import etcd_problem
 from benchmarks.stage import CoordlibServers, Stage
 from benchmarks.transfers import create_accounts
@@ -29,11 +37,21 @@ from coordlib.testing.databases import ServerMissing
 from tests.support.database_servers import IS_REQUIRED
 from tests.support.etcd import servers
 
-KEYS = [key for measurement in MEASUREMENTS.values() for key in measurement.keys]
+ROWS = [
+    (name, title, each.peer)
+    for name, section in SECTIONS.items()
+    for each in section.measurements
+    for title in each.titles
+]
 
 
-def table(name: str, *reports: Report) -> str:
-    return Record(list(reports)).fill(f"<!-- measured: {name} --><!-- end -->")
+def table_of(*rows: Row, control: Row | None = None) -> str:
+    record = Record("", {"maps": Table(rows), CONTROL: Table([control] if control else [])})
+    return record.fill("<!-- measured: maps --><!-- end -->")
+
+
+def only(name: str, pattern: str) -> Section:
+    return SECTIONS[name].matching(re.compile(pattern))
 
 
 @pytest.mark.parametrize("name", PAGES)
@@ -43,8 +61,18 @@ def test_a_page_shows_the_recorded_figures(name: str) -> None:
     assert Record.read(RECORD).fill(page) == page
 
 
-def test_every_measurement_has_recorded_figures() -> None:
-    assert Record.read(RECORD).missing() == []
+def test_the_page_has_one_table_for_each_section() -> None:
+    blocks = re.findall(r"<!-- measured: (\S+) -->", (ROOT / PAGES[0]).read_text("utf-8"))
+    assert sorted(blocks) == sorted([*SECTIONS, "conditions"])
+
+
+def test_no_row_is_measured_twice_and_the_summary_names_only_measured_rows() -> None:
+    """A row that the summary lacks would fail a publishing run at its very end."""
+    assert len(set(ROWS)) == len(ROWS)
+    wanted = {
+        (name + suffix, title, peer) for name, title, peers in SUMMARY for peer in peers for suffix in ("", "-modelled")
+    }
+    assert wanted <= set(ROWS)
 
 
 @pytest.mark.parametrize(
@@ -59,14 +87,13 @@ def test_every_measurement_has_recorded_figures() -> None:
     ],
 )
 def test_a_side_wins_only_if_it_wins_every_round(unit: str, ours: list[float], verdict: str) -> None:
-    assert Row("Put", unit, "etcd", [[figure, 2] for figure in ours]).verdict == verdict
+    assert Row("Put", unit, "etcd", [[figure, 2] for figure in ours]).verdict(noise=1) == verdict
 
 
 @pytest.mark.parametrize(("ours", "verdict"), [(0.9, "better"), (0.96, "tie"), (1.04, "tie"), (1.1, "worse")])
 def test_a_difference_within_the_noise_of_the_control_row_is_a_tie(ours: float, verdict: str) -> None:
-    (control,) = MEASUREMENTS["control"].titles
-    report = Report("", {"Put": [[ours, 1], [ours, 1]], control: [[1.01, 1], [1.05, 1]]})
-    assert [row.verdict for row in Record([report]).rows()] == [verdict, "tie"]
+    control = Row("Control", "s", "coordlib", [[1.01, 1], [1.05, 1]])
+    assert f"| {verdict} |" in table_of(Row("Put", "s", "etcd", [[ours, 1], [ours, 1]]), control=control)
 
 
 def test_the_sides_warm_up_and_then_take_turns() -> None:
@@ -79,37 +106,128 @@ def test_the_sides_warm_up_and_then_take_turns() -> None:
 
         return one_round
 
-    rounds = Measurement(["a", "b"], lambda _: [side(1), side(2)]).run(2, is_quick=False).rounds
+    table = Section([Measurement(["a", "b"], lambda _: [side(1), side(2)])]).run(2, is_quick=False)
     assert calls == [1, 2, 1, 2, 2, 1]
-    assert rounds == {"a": [[1, 2], [1, 2]], "b": [[10, 20], [10, 20]]}
+    assert [row.rounds for row in table.rows] == [[[1, 2], [1, 2]], [[10, 20], [10, 20]]]
 
 
-def test_published_figures_are_the_median_and_the_range_of_the_runs() -> None:
-    runs = [Report("", {"Put": [[0.1, 2], [middle, 2], [99, 2]]}) for middle in (3, 8, 4)]
-    page = table("table", Report.summarising(runs))
-    assert "| Put | 4 s (3 to 8) | etcd | 2 s | 2.00 (1.50 to 4.00) | worse |" in page
+def test_rows_share_their_servers_but_not_their_other_processes() -> None:
+    events: list[str] = []
+
+    def start_servers(stage: Stage) -> None:
+        events.append("servers started")
+        stage.callback(events.append, "servers stopped")
+
+    def sides(stage: Stage) -> list[loads.Side]:
+        stage.shared(start_servers)
+        stage.callback(events.append, "client stopped")
+        return [lambda _: [1], lambda _: [1]]
+
+    Section([Measurement(["a"], sides), Measurement(["b"], sides)]).run(1, is_quick=True)
+    assert events == ["servers started", "client stopped", "client stopped", "servers stopped"]
 
 
-def test_a_range_shows_both_units_if_they_differ() -> None:
-    report = Report("", {"Put": [[ours, 2] for ours in (0.074, 0.09, 0.12)]})
-    assert "| Put | 90 ms (74 ms to 0.12 s) |" in table("table", report)
+def test_a_ratio_is_the_median_and_the_range_of_the_paired_rounds() -> None:
+    row = Row("Put", "s", "etcd", [[1, 2], [3, 1], [8, 4]])  # the medians of the two sides would give 3 / 2
+    assert "| Put | 3 s | etcd | 2 s | 2.00 (0.50 to 3.00) | tie |" in table_of(row)
 
 
-def test_the_ratio_of_a_run_is_the_median_of_its_paired_rounds() -> None:
-    run = Report("", {"Put": [[1, 2], [3, 1], [8, 4]]})  # the medians of the two sides would give 3 / 2
-    assert Report.summarising([run]).rounds == {"Put": [[8, 4]]}
+def test_the_ratio_of_a_rate_compares_the_time_per_operation() -> None:
+    assert "| Puts | 100/s | etcd | 400/s | 4.00 |" in table_of(Row("Puts", "/s", "etcd", [[100, 400]]))
 
 
-def test_rows_that_are_not_published_again_keep_their_own_conditions() -> None:
-    old = Report("Old.", {"Put": [[3, 1]], "Lock and unlock": [[3, 1]], "A row that was removed": [[1, 1]]})
-    record = Record([old]).updated(Report("New.", {"Lock and unlock": [[2, 1]]}))
-    assert [list(report.rounds) for report in record.reports] == [["Lock and unlock"], ["Put"]]
-    assert table("table", *record.reports).splitlines()[4:8] == [
-        "| Put† | 3 s | etcd | 1 s | 3.00 | - |",
-        "| Lock and unlock | 2 s | etcd | 1 s | 2.00 | - |",
-        "",
-        "New. †Old.",
-    ]
+@pytest.mark.parametrize("argument", ["locks", "--only=Put", "--quick", "--sync-ms=4"])
+def test_only_a_complete_run_may_be_published(
+    argument: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(sys, "argv", ["benchmarks", "--publish", argument])
+    with pytest.raises(SystemExit, match="2"):
+        program.main()
+    assert "--publish needs a complete run" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_run_publishes_every_row_or_nothing(fails: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def run(section: Section, rounds: int, *, is_quick: bool) -> Table:
+        if fails and section == list(SECTIONS.values())[-1]:
+            raise RuntimeError("a server has crashed")
+        return Table(
+            [Row(title, "s", each.peer, [[7, 1]] * rounds) for each in section.measurements for title in each.titles]
+        )
+
+    copies = [tmp_path / name for name in (*PAGES, RECORD.relative_to(ROOT))]
+    for copy in copies:
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / copy.relative_to(tmp_path), copy)
+    before = [copy.read_text("utf-8") for copy in copies]
+    monkeypatch.setattr(report, "ROOT", tmp_path)
+    monkeypatch.setattr(report, "RECORD", copies[-1])
+    monkeypatch.setattr(Section, "run", run)
+    monkeypatch.setattr(Model, "call", lambda *_: None)
+    monkeypatch.setattr(program, "etcd_problem", str)
+    monkeypatch.setattr(program, "peer_versions", str)
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+    monkeypatch.setattr("tempfile.tempdir", None)  # so that it is restored
+    monkeypatch.setattr(sys, "argv", ["benchmarks", "--publish", "--out", str(tmp_path)])
+    assert program.main() == fails
+    after = [copy.read_text("utf-8") for copy in copies]
+    if fails:
+        assert after == before
+    else:
+        assert after[0].count("| 7.00 |") == len(ROWS)
+        assert "7.00 x etcd" in after[1]
+
+
+class SaysItsName:
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    async def speak(self, _: str) -> Steps:
+        yield self._name
+
+
+def test_a_row_fails_if_its_sides_have_different_results(monkeypatch: pytest.MonkeyPatch) -> None:
+    with Stage() as stage:
+        callers = [Caller(partial(SaysItsName, name), is_async=False) for name in ("ada", "eve")]
+        workers = [
+            SimpleNamespace(call=partial(lambda caller, method, *rest: method(caller, *rest), each)) for each in callers
+        ]
+        monkeypatch.setattr(stage, "workers", lambda *_: workers)
+        with pytest.raises(RuntimeError, match="different results: 'ada' and 'eve'"):
+            measurements.feature(lambda _: [], False, "speak", [], stage)
+
+
+@pytest.mark.parametrize("kind", [None, Order])
+@pytest.mark.parametrize("operation", ["put", "update"])
+def test_every_overwrite_changes_its_values(operation: str, kind: type | None) -> None:
+    with coordlib.local() as cluster:
+        caller = Caller(partial(CoordlibMaps, cluster), is_async=False)
+        caller.begin(operation, "orders", 3, kind)
+        for _ in range(3):
+            before = cluster.map("orders").snapshot()
+            caller.time(0)
+            assert before
+            assert all(cluster.map("orders")[key] != value for key, value in before.items())
+        caller.end()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("postgresql_server")
+@pytest.mark.parametrize(
+    ("name", "pattern"),
+    [
+        ("ids", "one by one"),
+        ("events", " 10 events|edit|batch of 1,"),
+        ("services", " 2 lines|Fetch"),
+        ("copies", "Eventual.*( 2 |20|10,)"),
+    ],
+)
+def test_the_operations_work_through_threads_and_asyncio(name: str, pattern: str) -> None:
+    try:
+        rows = only(name, pattern).run(1, is_quick=True).rows
+    except ServerMissing as error:
+        (pytest.fail if IS_REQUIRED else pytest.skip)(str(error))
+    assert {row.title.rpartition(", ")[2] for row in rows} == {"threads", "asyncio"}
 
 
 @pytest.mark.parametrize(("version", "is_refused"), [("3.4.23", True), ("3.5.30", False), ("3.10.0", False)])
@@ -134,13 +252,13 @@ def test_a_model_rejects_delays_that_are_far_from_the_requested_ones(measured: M
 def test_a_modelled_row_fails_without_a_compiler(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(ModelError, match="needs a C compiler"):
-        MEASUREMENTS["lock-modelled"].run(1, is_quick=True)
+        SECTIONS["locks-modelled"].run(1, is_quick=True)
 
 
 @pytest.mark.slow
 def test_nothing_is_measured_without_the_privileges_for_a_model(tmp_path: Path) -> None:
     unprivileged = ["setpriv", "--bounding-set=-sys_admin,-net_admin"] if os.geteuid() == 0 else []
-    command = [*unprivileged, sys.executable, "-m", "benchmarks", "--sync-ms", "4", "--out", str(tmp_path), "lock"]
+    command = [*unprivileged, sys.executable, "-m", "benchmarks", "--sync-ms", "4", "--out", str(tmp_path), "locks"]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert (result.returncode, result.stdout) == (1, "")
     assert "Nothing was measured: the model needs root" in result.stderr
@@ -176,8 +294,8 @@ def test_a_cluster_forms_and_grants_a_lock_under_a_model() -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("postgresql_server")
 def test_both_sides_place_orders_for_a_popular_row() -> None:
-    ([figures],) = replace(MEASUREMENTS["locked-row"], model=None).run(1, is_quick=True).rounds.values()
-    assert min(figures) > 0
+    (row,) = replace(only("orders-modelled", "and a lock"), model=None).run(1, is_quick=True).rows
+    assert min(row.rounds[0]) > 0
 
 
 @pytest.mark.slow
@@ -213,22 +331,12 @@ def test_two_processes_take_turns_with_the_lock_of_a_peer(start: Callable[[Stage
         assert loads.hand_over_times(span for worker in workers for span in worker.answer())
 
 
-def test_every_row_fits_into_100_columns_and_is_in_the_plot(tmp_path: Path) -> None:
-    rows = Record([Report("", {key: [[12_345, 1000], [12_345, 1001]] for key in KEYS})]).rows()
-    assert len(rows) == len(set(KEYS))
-    assert max(len(str(row)) for row in rows) <= 100
-    write_plot(rows, tmp_path / "bench.svg")
-    words = "".join(ElementTree.parse(tmp_path / "bench.svg").getroot().itertext())
-    assert [row for row in rows if f"{row.title} ({row.peer}" not in words] == []
-
-
 @pytest.mark.slow
 def test_a_quick_run_prints_its_rows_and_leaves_only_its_results(tmp_path: Path) -> None:
     options = ["--quick", "--dir", str(tmp_path), "--out", str(tmp_path), "control"]
     out = subprocess.check_output([sys.executable, "-m", "benchmarks", *options], cwd=ROOT, text=True)
-    (row,) = Record.read(tmp_path / "bench.json").rows()
-    assert str(row) in out.splitlines()
-    assert sorted(os.listdir(tmp_path)) == ["bench.json", "bench.svg"]
+    assert Record.read(tmp_path / "bench.json").text(CONTROL) in out.splitlines()
+    assert os.listdir(tmp_path) == ["bench.json"]
 
 
 @pytest.mark.slow
@@ -237,15 +345,26 @@ def test_the_operations_work_in_etcd() -> None:
     with servers(count=1) as etcd, Stage() as stage:
         address = etcd.servers[0].address
         connect = partial(Etcd, address)
-        client, in_asyncio, watcher = stage.workers(
-            connect, partial(AsyncEtcd.open, address), partial(loads.Watcher, connect)
-        )
-        client.call(loads.put_times, 1)
-        assert watcher.call(loads.Watcher.delays, 1)
-        watcher.kill()  # the values written from here on are not timestamps
-        for operation in ("put", "get", "mint", "lock"):
+        client, in_asyncio = stage.workers(connect, partial(AsyncEtcd.open, address))
+        for operation in ("put", "mint", "lock"):
             assert client.call(loads.in_threads, operation, 1, 0)
         assert client.call(loads.lock_around_work, 0)
         (other,) = stage.workers(connect)
         assert client.call(loads.hold_in_turns, 1) < other.call(loads.hold_in_turns, 1)
-        assert in_asyncio.call(loads.paced, "locked_put", 0)
+        assert in_asyncio.call(loads.paced, "put", 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_async", [False, True])
+def test_the_maps_and_recipes_have_the_same_results_as_in_etcd(is_async: bool) -> None:
+    operations = {
+        maps.with_etcd: "put get update scan count increment watch back_up",
+        recipes.with_etcd: "lock multilock semaphore read_lock election group latch once_per",
+    }
+    with servers(count=1) as etcd, Stage() as parent, pytest.MonkeyPatch.context() as patch:
+        for module in (maps, recipes):
+            patch.setattr(module, "EtcdServers", lambda _: etcd.servers[0])
+        for start, names in operations.items():
+            for name in names.split():
+                with parent.child() as stage:
+                    assert all(side(0) for side in measurements.feature(start, is_async, name, [2], stage))

@@ -10,7 +10,6 @@ import pytest
 from benchmarks.failover.__main__ import PAGE, fill, table
 from benchmarks.failover.systems import SYSTEMS
 from benchmarks.failover.trial import Check, LockUser, Outcome, ServerFault, judge, run_trial
-from benchmarks.report import RECORD, Record
 from benchmarks.stage import Stage
 from coordlib.testing.databases import ServerMissing
 from tests.support.database_servers import IS_REQUIRED
@@ -78,9 +77,8 @@ def test_a_default_redis_does_not_keep_a_lock_through_a_crash() -> None:
     assert not outcome.is_kept
 
 
-def test_the_published_table_reports_void_trials_and_survives_the_other_benchmarks() -> None:
+def test_the_published_table_reports_void_trials() -> None:
     outcomes = [Outcome(True, False, 0), None, Outcome(False, True, 0), Outcome(False, True, 0.04)]
     page = fill(PAGE.read_text("utf-8"), table({("Redis", ServerFault.KILL_ALL): outcomes}))
     assert "| all are killed and restarted | Redis | 3 | 1 | 2 | 1 | 40 ms |" in page
     assert "never got the lock: 1 for Redis" in page
-    assert Record.read(RECORD).fill(page) == page

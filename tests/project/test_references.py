@@ -20,7 +20,7 @@ from coordlib.quotas import REMEDIES, exceeded, warnings_of
 ROOT = Path(__file__).parents[2]
 PAGES = {
     str(path.relative_to(ROOT)): path.read_text(encoding="utf-8")
-    for pattern in ("*.md", "benchmarks/README.md", "tests/README.md", "docs/**/*.md")
+    for pattern in ("*.md", "tests/README.md", "docs/**/*.md")
     for path in sorted(ROOT.glob(pattern))
 }
 
@@ -40,15 +40,6 @@ def test_every_file_path_in_the_docs_exists() -> None:
         for path in re.findall(r"(?<![\w/.])(?:tests|docs|coordlib|benchmarks|examples)/[\w./-]*\w", text):
             found = ROOT / path
             assert found.exists() or found.with_suffix(".py").exists(), f"{name} names {path}"
-
-
-def test_every_link_on_the_page_of_the_benchmarks_has_a_target() -> None:
-    """The page is not part of the site, whose build checks the other links."""
-    for target, anchor in re.findall(r"\]\((?!http)([^)#]*)#?([^)]*)\)", PAGES["benchmarks/README.md"]):
-        text = (ROOT / "benchmarks" / (target or "README.md")).read_text(encoding="utf-8")
-        headings = re.findall(r"^#+ (.*)", text, re.MULTILINE)
-        anchors = [re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings]
-        assert not anchor or anchor in anchors, f"{target}#{anchor}"
 
 
 def test_every_command_in_a_shell_block_parses() -> None:
