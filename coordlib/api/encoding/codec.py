@@ -141,6 +141,8 @@ class _ValueWalker:
             Unfit: The value cannot be stored.
             UsageError: The value is too large.
         """
+        if type(value) is dict:
+            return self._convert_parts(value, depth=0)
         try:
             return self._convert_parts([value], depth=-1)[0]
         except Unfit as unfit:

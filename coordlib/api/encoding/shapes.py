@@ -39,7 +39,8 @@ def shape_of(kind: Any, *, is_stored: bool) -> Shape:
 
 def fits(shape: Shape, value: Any) -> bool:
     """Return True if `value` fits `shape`."""
-    return _all_fit(shape, [value])
+    test = shape.get(type(value), _never)
+    return test is None or test(value)
 
 
 def _never(_: Any) -> bool:
@@ -47,7 +48,7 @@ def _never(_: Any) -> bool:
 
 
 def _all_fit(shape: Shape, items: Iterable[Any]) -> bool:
-    for item in items:
+    for item in items:  # without calling `fits`, which would double the time
         test = shape.get(type(item), _never)
         if test is not None and not test(item):
             return False
