@@ -30,6 +30,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from enum import IntEnum
+from functools import lru_cache
 from typing import Final, NamedTuple, Self
 from zlib import crc32
 
@@ -157,6 +158,7 @@ class Claim(NamedTuple):
         attempt_counts = tuple((int(event_position), count) for event_position, count in attempts)
         return cls(owner, int(position), int(attempted_up_to), attempt_counts)
 
+    @lru_cache(maxsize=16)  # noqa: B019 - a claim is a small value, and most of a worker's claims are equal
     def encode(self) -> bytes:
         # `storable` turns a position that exceeds 64 bits into a string, which `of` converts back with `int`.
         attempts = [[storable(event_position), count] for event_position, count in self.attempts]
