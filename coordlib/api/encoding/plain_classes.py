@@ -10,22 +10,24 @@ import sys
 from annotationlib import Format
 from enum import Enum
 from inspect import getattr_static, isdatadescriptor, ismemberdescriptor, signature
+from types import FunctionType
 from typing import Any, Final
 
 from coordlib.api.encoding.fields import is_model, stored_fields
 
 __all__ = ["is_plain_dataclass", "is_plain_enum", "is_plain_model", "is_plain_struct"]
 
-# The nodes of pydantic's core schema that cannot change a value, and the keys that they may have.
+# The nodes of pydantic's core schema that cannot change a value, and the keys that they may have. A union is not
+# among them, because it converts a value to its next option if a constraint refuses it.
 _PLAIN_NODES: Final = {
     *("model", "model-fields", "model-field", "default", "definitions", "definition-ref"),
     *("none", "bool", "int", "float", "str", "bytes", "datetime", "date", "decimal", "uuid", "enum", "literal"),
-    *("list", "tuple", "dict", "nullable", "union", "any"),
+    *("list", "tuple", "dict", "nullable", "any"),
     None,  # a model's configuration
 }
 _CHILD_KEYS: Final = {
     *("schema", "fields", "definitions", "config"),
-    *("items_schema", "keys_schema", "values_schema", "choices"),
+    *("items_schema", "keys_schema", "values_schema"),
 }
 _PLAIN_KEYS: Final = {
     *_CHILD_KEYS,
@@ -53,10 +55,10 @@ def is_plain_dataclass(kind: Any) -> bool:
         return False
     names = stored_fields(kind).keys()
     attributes = [getattr_static(kind, name, None) for name in names]
-    code = getattr(vars(kind).get("__init__"), "__code__", None)
+    init = vars(kind).get("__init__")
     return (
-        code is not None
-        and code.co_qualname.startswith("__create_fn__.")  # `dataclasses` has generated it
+        type(init) is FunctionType
+        and init.__code__.co_qualname.startswith("__create_fn__.")  # `dataclasses` has generated it
         and signature(kind, annotation_format=Format.FORWARDREF).parameters.keys() == names
         and _inherits(kind, object, "__new__", "__getattribute__")
         and (_inherits(kind, object, "__setattr__") or vars(kind)["__dataclass_params__"].frozen)
@@ -69,7 +71,6 @@ def is_plain_model(kind: Any) -> bool:
     return (
         is_model(kind)
         and kind.__pydantic_complete__
-        and kind.model_config.get("extra") != "allow"
         and _inherits(kind, sys.modules["pydantic"].BaseModel, "model_dump", "model_validate", "__getattribute__")
         and _is_plain_schema(kind.__pydantic_core_schema__)
     )

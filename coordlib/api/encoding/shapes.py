@@ -6,13 +6,14 @@ then consists of plain types, lists, tuples, dicts, and `plain_classes`.
 
 A value *fits* the shape if every part has exactly its declared type, and it then comes back equal. A stored form fits
 if it also has exactly the declared fields, and it is then restored in full. Other values are checked in the usual way.
-A shape ignores constraints such as `gt=0`, which can refuse a value but never change it.
+A shape ignores constraints such as `gt=0`, so a model or a struct still has to validate the value.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import MISSING
+from datetime import datetime
 from functools import partial
 from types import NoneType
 from typing import Any, Final, Literal, Union, get_args, get_origin
@@ -21,6 +22,7 @@ from coordlib.api.encoding.fields import classes_in, is_model, stored_fields, st
 from coordlib.api.encoding.hints import resolve
 from coordlib.api.encoding.plain_classes import is_plain_dataclass, is_plain_enum, is_plain_model, is_plain_struct
 from coordlib.api.encoding.plain_types import EXACT_FLOAT_MAX, PLAIN_TYPES
+from coordlib.api.encoding.tags import has_exact_zone
 from coordlib.errors import UsageError
 
 __all__ = ["Shape", "fits", "shape_of"]
@@ -59,7 +61,8 @@ def _dict_fits(shape: Shape, value: dict[Any, Any]) -> bool:
     return {str}.issuperset(map(type, value)) and _all_fit(shape, value.values())
 
 
-_ANYTHING: Final[Shape] = dict.fromkeys(PLAIN_TYPES)
+_PLAIN: Final[Shape] = {kind: has_exact_zone if issubclass(kind, datetime) else None for kind in PLAIN_TYPES}
+_ANYTHING: Final = _PLAIN.copy()
 _ANYTHING[list] = _ANYTHING[tuple] = partial(_all_fit, _ANYTHING)
 _ANYTHING[dict] = partial(_dict_fits, _ANYTHING)
 
@@ -88,7 +91,7 @@ class _ShapeFinder:
         if origin is float and not self._is_stored:
             return {float: None, int: lambda number: abs(number) <= EXACT_FLOAT_MAX}
         if origin in PLAIN_TYPES:
-            return {origin: None}
+            return {origin: _PLAIN[origin]}
         if origin is tuple and arguments and arguments[-1] is not ...:
             shapes = list(map(self.find, arguments))
             return {tuple: lambda value: len(value) == len(shapes) and all(map(fits, shapes, value, strict=True))}
@@ -104,7 +107,7 @@ class _ShapeFinder:
     def _union(self, options: list[Any]) -> Shape:
         """Return the shape of a union, if the type of a stored value shows which option it is."""
         if all(option in list(PLAIN_TYPES) for option in options):  # a list, because an option may be unhashable
-            return dict.fromkeys(options)
+            return {option: _PLAIN[option] for option in options}
         others = [option for option in options if option is not NoneType]
         if len(others) != 1:
             raise _NoShape
@@ -138,4 +141,6 @@ class _ShapeFinder:
             if name not in hints:  # an annotation cannot be resolved yet
                 raise _NoShape
             parts.append((name if is_stored else field.attribute, self.find(hints[name])))
+        if is_model(origin) and not is_stored:  # an instance can have extra fields even if its class ignores them
+            parts.append(("__pydantic_extra__", {NoneType: None}))
         return self._classes[kind]

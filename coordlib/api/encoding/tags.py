@@ -19,7 +19,7 @@ import cbor2
 from coordlib import cbor
 from coordlib.api.encoding.unfit import Unfit
 
-__all__ = ["DECIMAL_DIGITS_MAX", "OBJECT_TAG", "TAG_DECODERS", "to_tagged_item"]
+__all__ = ["DECIMAL_DIGITS_MAX", "OBJECT_TAG", "TAG_DECODERS", "has_exact_zone", "to_tagged_item"]
 
 # Converting between Decimal and int takes quadratic time. PostgreSQL has the same limit for the precision of a NUMERIC.
 DECIMAL_DIGITS_MAX: Final = 1000
@@ -80,6 +80,14 @@ def to_tagged_item(value: Any) -> cbor2.CBORTag:
         f"its type is {kind.__name__}; use None, bool, int, float, str, bytes, list, tuple, dict, datetime, date, "
         "Decimal or UUID, or give the map a value_type or a codec"
     )
+
+
+def has_exact_zone(value: datetime) -> bool:
+    """Return True if `value` is naive, has a fixed offset, or is decoded with the very `ZoneInfo` that it has."""
+    zone = value.tzinfo
+    if type(zone) is ZoneInfo:
+        return zone.key in _known_zones() and zone is ZoneInfo(zone.key)
+    return zone is None or type(zone) is timezone
 
 
 def _equivalent_zone(value: datetime) -> str | None:

@@ -5,16 +5,19 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from hashlib import sha256
 from itertools import count
-from typing import Any
+from typing import Annotated, Any
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
+import pydantic
 import pytest
 
 from coordlib.api.encoding import versions
 from coordlib.api.encoding.calls import CallCodec
-from coordlib.api.encoding.codec import decode_value
+from coordlib.api.encoding.codec import decode_value, encode_value
 from coordlib.api.encoding.shapes import fits, shape_of
 from coordlib.api.encoding.value_types import TypedCodec
+from coordlib.errors import UsageError
 from tests.unit.api import value_samples as samples
 
 # These were recorded with an encoder that checked every value in full. Record them again only after changing a sample.
@@ -57,6 +60,30 @@ def test_a_class_that_only_declares_its_fields_needs_no_round_trip(order):
     assert fits(shape_of(type(order), is_stored=False), order)
     assert fits(shape_of(type(order), is_stored=True), stored)
     assert not fits(shape_of(type(order), is_stored=True), stored | {"unknown": 1})
+
+
+class Account(pydantic.BaseModel):
+    id: Annotated[str, pydantic.Field(max_length=4)] | int
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        Account.model_construct(id="007123"),
+        samples.LineModel.model_validate({"unknown": 1}, extra="allow"),
+        samples.Line(1.0, extra=datetime(2020, 10, 25, 2, 30, tzinfo=ZoneInfo.no_cache("Europe/Berlin"))),
+    ],
+    ids=["next option of a union", "extra field", "repeated hour in a copy of a zone"],
+)
+def test_a_value_of_the_declared_types_is_still_refused_if_it_would_come_back_changed(value):
+    with pytest.raises(UsageError, match="would come back changed"):
+        TypedCodec(type(value)).encode(value)
+
+
+def test_a_stored_field_that_a_union_reads_as_its_next_option_is_kept():
+    codec = TypedCodec(Account)
+    stored = encode_value({"id": "007123"})
+    assert versions.merge(codec, stored, codec.encode(codec.decode(stored))) == stored
 
 
 @pytest.mark.parametrize(
