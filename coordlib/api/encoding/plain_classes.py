@@ -45,7 +45,7 @@ def is_plain_enum(kind: Any) -> bool:
         type(kind) is type(Enum)
         and _inherits(kind, Enum, "_missing_")
         and {type(member.value) for member in kind} in ({str}, {int})
-        and all(member.value == member._value_ for member in kind)
+        and all(member.value in kind and kind(member.value) is member for member in kind)
     )
 
 
@@ -71,6 +71,7 @@ def is_plain_model(kind: Any) -> bool:
     return (
         is_model(kind)
         and kind.__pydantic_complete__
+        and kind.model_config.get("extra") != "allow"
         and _inherits(kind, sys.modules["pydantic"].BaseModel, "model_dump", "model_validate", "__getattribute__")
         and _is_plain_schema(kind.__pydantic_core_schema__)
     )

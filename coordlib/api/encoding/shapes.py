@@ -18,7 +18,7 @@ from functools import partial
 from types import NoneType
 from typing import Any, Final, Literal, Union, get_args, get_origin
 
-from coordlib.api.encoding.fields import classes_in, is_model, stored_fields, stored_hints
+from coordlib.api.encoding.fields import classes_in, is_model, reachable, stored_fields, stored_hints
 from coordlib.api.encoding.hints import resolve
 from coordlib.api.encoding.plain_classes import is_plain_dataclass, is_plain_enum, is_plain_model, is_plain_struct
 from coordlib.api.encoding.plain_types import EXACT_FLOAT_MAX, PLAIN_TYPES
@@ -114,11 +114,11 @@ class _ShapeFinder:
         return {**self.find(others[0]), NoneType: None}
 
     def _class(self, kind: Any, origin: Any) -> Shape:
-        # pydantic and msgspec convert all the classes inside their own, and treat a dataclass by their own rules.
-        if is_model(origin):
-            is_plain = all(map(is_plain_model, classes_in(kind)))
-        elif hasattr(origin, "__struct_fields__"):
-            is_plain = all(map(is_plain_struct, classes_in(kind)))
+        if is_model(origin) or hasattr(origin, "__struct_fields__"):
+            # Their library converts the classes inside them by its own rules, and may know more about what is `Any`
+            # here, such as the bound of a type variable.
+            is_plain_part = is_plain_model if is_model(origin) else is_plain_struct
+            is_plain = Any not in reachable(kind) and all(map(is_plain_part, classes_in(kind)))
         else:
             is_plain = is_plain_dataclass(origin)
         if not is_plain:

@@ -25,26 +25,28 @@ DIGESTS = {
     "anything": "4b4e1446a36342aa",
     "floats": "c782e99dfba40a4b",
     "dict": "3724afb928900c0e",
-    "line": "4ed4c6d76991468f",
-    "order": "e3324fcdc8661f88",
+    "line": "49f6d594e8672dab",
+    "order": "e589a91820055e02",
     "tree": "c89a8432d740728d",
-    "generic": "d592718a0bce65c8",
+    "generic": "37d44b4045fb0c84",
     "post_init": "5e1f574be4a32648",
     "constructor": "3ab4fcc631878ba2",
     "setter": "4ba00610f2f8c21a",
     "init_var": "efc6290d5baa7300",
-    "mixed": "5a0186a4f75181c3",
-    "model": "0ab2331f361aa6d7",
+    "mixed": "793c04328f16a692",
+    "model": "c627e8d1f92d03f5",
     "lowering_model": "9f4d1732289809d5",
     "validated_model": "6f4cf1ae6e9dbe37",
-    "struct": "feab101c869c96d7",
+    "bound": "e445b6d93455a53f",
+    "relabelled_enum": "2ceb800283cb02ac",
+    "struct": "a4d8cc505f76ba1f",
 }
 
 TAGGED = [Decimal("1.5"), UUID(int=1), (datetime(2020, 1, 1, tzinfo=UTC), 1.0, Decimal(1))]
 ORDERS = [
     samples.Order([samples.Line(1, extra=TAGGED)]),
-    samples.OrderModel(lines=[samples.LineModel(extra=TAGGED)]),
-    samples.OrderStruct([samples.LineStruct(extra=TAGGED)]),
+    samples.OrderModel(lines=[samples.LineModel(extra={"a": TAGGED})]),
+    samples.OrderStruct([samples.LineStruct(extra={"a": TAGGED})]),
 ]
 
 

@@ -48,6 +48,15 @@ class Colour(enum.Enum):
         return cls.OTHER
 
 
+class Status(enum.Enum):
+    """The lookup by value does not know the values that its members get."""
+
+    OPEN = ("open", "Open")
+
+    def __init__(self, code, label):
+        self._value_ = code
+
+
 @dataclass
 class Line:
     price: float
@@ -128,7 +137,7 @@ class Mixed:
 class LineModel(pydantic.BaseModel):
     price: float = pydantic.Field(1.0, ge=0)
     note: str | None = None
-    extra: Any = 0
+    extra: dict = pydantic.Field(default_factory=dict)
 
 
 class OrderModel(pydantic.BaseModel):
@@ -146,10 +155,14 @@ class ValidatedModel(pydantic.BaseModel):
     count: Annotated[int, pydantic.AfterValidator(abs)]
 
 
+class PageModel[T: LineModel](pydantic.BaseModel):
+    item: T
+
+
 class LineStruct(msgspec.Struct, rename={"note": "n"}):
     price: Annotated[float, msgspec.Meta(ge=0)] = 1.0
     note: str | None = None
-    extra: Any = 0
+    extra: dict = {}
 
 
 class OrderStruct(msgspec.Struct):
@@ -195,7 +208,7 @@ class Sampler:
         fields = {
             "price": self.usually(1, 1.0, 2.5, 9.99, 0.0, 2**60, -1.0),
             "note": self.usually(None, "x", ""),
-            "extra": self.usually(0, [1], {"k": (1,)}, None),
+            "extra": self.usually({}, {"k": [1]}, {"k": (1,), "a": None}, {"a": self.anything()}),
         }
         return make(**{name: part for name, part in fields.items() if name == "price" or self.random.random() < 0.8})
 
@@ -247,6 +260,8 @@ SAMPLES = {
     "model": (OrderModel, lambda s: s.order(OrderModel.model_construct, LineModel.model_construct)),
     "lowering_model": (LowerModel, lambda s: LowerModel.model_construct(names=s.some(lambda: s.usually("s", "S")))),
     "validated_model": (ValidatedModel, lambda s: ValidatedModel.model_construct(count=s.usually(1, -1))),
+    "bound": (PageModel, lambda s: PageModel.model_construct(item=s.usually(LineModel(), {"price": 1.0}))),
+    "relabelled_enum": (Status | None, lambda s: s.usually(None, Status.OPEN)),
     "struct": (OrderStruct, lambda s: s.order(OrderStruct, LineStruct)),
 }
 
