@@ -174,8 +174,6 @@ class Record:
             return textwrap.fill(self.conditions, 120)
         if name == "summary":
             return self._summary()
-        if name not in self.tables:
-            return "The published run does not include these rows."
         alignment = ["---", "---:", "---", "---:", "---:", "---"]
         return "\n\n".join([_markdown([_COLUMNS, alignment, *self._lines(name)]), *self.tables[name].notes()])
 

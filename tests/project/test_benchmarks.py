@@ -61,6 +61,11 @@ def test_a_page_shows_the_recorded_figures(name: str) -> None:
     assert Record.read(RECORD).fill(page) == page
 
 
+def test_every_row_has_recorded_figures() -> None:
+    tables = Record.read(RECORD).tables
+    assert [(name, row.title, row.peer) for name, table in tables.items() for row in table.rows] == ROWS
+
+
 def test_the_page_has_one_table_for_each_section() -> None:
     blocks = re.findall(r"<!-- measured: (\S+) -->", (ROOT / PAGES[0]).read_text("utf-8"))
     assert sorted(blocks) == sorted([*SECTIONS, "conditions"])
