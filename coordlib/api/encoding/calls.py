@@ -97,7 +97,8 @@ class CallCodec(TypedCodec):
         """Restore an argument that the host has decoded from `payload`. Raise `Unfit` if the method must not run."""
         check_value(plain)  # a hostile caller could send a NaN, for example
         may_drop_fields = self.has_classes and not fits(self._traits.stored_shape, plain)
-        marks = get_marks() if may_drop_fields or self._has_models else {}
+        # A validator may change its argument, after which the marks of the others could no longer be located.
+        marks = get_marks() if may_drop_fields or self._has_models or self._check_constraints else {}
         value = self._receive(plain, payload, marks)
         if may_drop_fields:
             _check_no_field_is_dropped(self.value_type, value, plain, marks)

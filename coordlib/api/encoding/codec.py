@@ -180,7 +180,7 @@ class _ValueWalker:
                 elif kind is float:
                     if not math.isfinite(part):
                         raise Unfit(f"{part} is not a finite number; use None or a str")
-                    # Only the canonical mode picks the shortest form, of which a long mantissa has no choice.
+                    # Only the canonical mode picks the shortest form. A float with a long mantissa has just one form.
                     if self._keeps_order and (math.frexp(part)[0] * (1 << 24)).is_integer():
                         converted[step] = cbor.Encoded(cbor.encode_canonical(part))
                         self.has_parts = True
