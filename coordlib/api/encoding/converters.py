@@ -491,8 +491,9 @@ def _constructor(kind: Any) -> Callable[..., Any]:
     """
     has_required_keys = bool(getattr(kind, "__required_keys__", ()))
     not_in_init = [name for name, field in getattr(kind, "__dataclass_fields__", {}).items() if not field.init]
-    # The constructor of a pydantic dataclass expects the aliases of its fields.
-    has_aliases = any(info.validation_alias for info in getattr(kind, "__pydantic_fields__", {}).values())
+    # The constructor of a pydantic dataclass expects the aliases of its fields, but a subclass may replace it.
+    owner = next(base for base in kind.__mro__ if "__init__" in vars(base))
+    has_aliases = any(info.validation_alias for info in vars(owner).get("__pydantic_fields__", {}).values())
 
     def construct(**parts: Any) -> Any:
         if has_required_keys and not kind.__required_keys__ <= parts.keys():

@@ -40,8 +40,8 @@ def has_fields(kind: Any) -> bool:
 
 
 def is_model(kind: Any) -> bool:
-    """Return True if `kind` is a pydantic model."""
-    return hasattr(kind, "model_validate")
+    """Return True if `kind` is a pydantic model, and not merely a class that imitates how models are converted."""
+    return hasattr(kind, "model_rebuild")
 
 
 def _find_stored_fields(kind: Any) -> dict[str, StoredField]:

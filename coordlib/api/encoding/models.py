@@ -15,7 +15,6 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 from coordlib.api.encoding.codec import encode_value
-from coordlib.api.encoding.fields import is_model
 from coordlib.api.encoding.plain_types import NOT_JSON, PLAIN_TYPES
 from coordlib.api.encoding.unfit import invalid
 
@@ -38,7 +37,10 @@ def dump_struct(struct: Any, *, keeps_order: bool) -> Any:
 
 def validate_model(kind: Any, stored: Any) -> Any:
     """Build a model, or a pydantic dataclass, from its fields by name. `renames` has already applied the aliases."""
-    validate = kind.model_validate if is_model(kind) else kind.__pydantic_validator__.validate_python
+    if hasattr(kind, "model_validate"):
+        validate = kind.model_validate
+    else:  # without an instance, an inherited validator would build the base class
+        validate = partial(kind.__pydantic_validator__.validate_python, self_instance=kind.__new__(kind))
     return validate(stored, strict=False, by_alias=False, by_name=True)
 
 

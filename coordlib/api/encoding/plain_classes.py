@@ -51,7 +51,7 @@ def is_plain_enum(kind: Any) -> bool:
 
 def is_plain_dataclass(kind: Any) -> bool:
     """Return True for a dataclass whose constructor takes exactly its fields, and does nothing but set them."""
-    if type(kind) is not type or "__dataclass_fields__" not in vars(kind) or hasattr(kind, "__post_init__"):
+    if type(kind) is not type or "__dataclass_fields__" not in vars(kind) or _has_hooks(kind):
         return False
     names = stored_fields(kind).keys()
     attributes = [getattr_static(kind, name, None) for name in names]
@@ -89,10 +89,15 @@ def _is_plain_schema(schema: Any) -> bool:
 
 def is_plain_struct(kind: Any) -> bool:
     """Return True for a msgspec struct that is stored as a dict of all its fields, and that runs no code of its own."""
-    if not hasattr(kind, "__struct_fields__") or hasattr(kind, "__post_init__"):
+    if not hasattr(kind, "__struct_fields__") or _has_hooks(kind):
         return False
     config = kind.__struct_config__
     return not (config.array_like or config.omit_defaults) and _inherits(kind, object, "__getattribute__")
+
+
+def _has_hooks(kind: Any) -> bool:
+    """Return True if a dataclass or struct has a method that runs when it is stored or restored."""
+    return any(hasattr(kind, name) for name in ("__post_init__", "model_dump", "model_validate"))
 
 
 def _inherits(kind: Any, base: type, *methods: str) -> bool:

@@ -243,6 +243,31 @@ def test_a_field_is_read_through_its_alias_and_written_under_its_name(library: s
     assert decode_value(merge(codec, stored, codec.encode(unblocked))) == {"part": [{"is_blocked": False}]}
 
 
+def test_a_subclass_of_a_pydantic_dataclass_with_an_alias_comes_back_as_itself() -> None:
+    class Inheriting(Record):
+        pass
+
+    @dataclass
+    class Extending(Record):
+        reason: str = ""
+
+    for value in (Inheriting(blocked=True), Extending(is_blocked=True, reason="fraud")):
+        assert round_trip(type(value), value) == value
+
+
+@pytest.mark.parametrize("library", ["dataclasses", "msgspec"])
+def test_a_class_that_imitates_a_model_is_converted_by_its_own_methods(library: str) -> None:
+    class Imitation(holder(library, int)):
+        def model_dump(self, **_: Any) -> Any:
+            return {"renamed": self.part}
+
+        @classmethod
+        def model_validate(cls, stored: Any, **_: Any) -> Any:
+            return cls(stored["renamed"])
+
+    assert read(Imitation, {"renamed": 1}) == round_trip(Imitation, Imitation(1)) == Imitation(1)
+
+
 def test_an_alias_never_overrides_a_field_of_that_name() -> None:
     class Swapped(BaseModel):
         left: int = Field(alias="right")

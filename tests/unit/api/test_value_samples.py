@@ -1,6 +1,7 @@
 """Tests of the encoding of typed values, and of the checks that it may skip, on seeded samples."""
 
 import sys
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from hashlib import sha256
@@ -9,6 +10,7 @@ from typing import Annotated, Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+import msgspec
 import pydantic
 import pytest
 
@@ -68,14 +70,32 @@ class Account(pydantic.BaseModel):
     id: Annotated[str, pydantic.Field(max_length=4)] | int
 
 
+class Forgetful:
+    __slots__ = ()
+
+    def model_dump(self, **_):
+        return {}
+
+
+@dataclass
+class Login(Forgetful):
+    token: str = ""
+
+
+class LoginStruct(msgspec.Struct, Forgetful):
+    token: str = ""
+
+
 @pytest.mark.parametrize(
     "value",
     [
         Account.model_construct(id="007123"),
         samples.LineModel.model_validate({"unknown": 1}, extra="allow"),
         samples.Line(1.0, extra=datetime(2020, 10, 25, 2, 30, tzinfo=ZoneInfo.no_cache("Europe/Berlin"))),
+        Login("secret"),
+        LoginStruct("secret"),
     ],
-    ids=["next option of a union", "extra field", "repeated hour in a copy of a zone"],
+    ids=["next option of a union", "extra field", "repeated hour in a copy of a zone", "own dump", "struct's own dump"],
 )
 def test_a_value_of_the_declared_types_is_still_refused_if_it_would_come_back_changed(value):
     with pytest.raises(UsageError, match="would come back changed"):
