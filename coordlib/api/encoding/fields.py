@@ -41,7 +41,7 @@ def has_fields(kind: Any) -> bool:
 
 def is_model(kind: Any) -> bool:
     """Return True if `kind` is a pydantic model, and not merely a class that imitates how models are converted."""
-    return hasattr(kind, "model_rebuild")
+    return hasattr(kind, "__pydantic_root_model__")  # which every model has, as True or False
 
 
 def _find_stored_fields(kind: Any) -> dict[str, StoredField]:

@@ -38,10 +38,13 @@ def dump_struct(struct: Any, *, keeps_order: bool) -> Any:
 def validate_model(kind: Any, stored: Any) -> Any:
     """Build a model, or a pydantic dataclass, from its fields by name. `renames` has already applied the aliases."""
     if hasattr(kind, "model_validate"):
-        validate = kind.model_validate
-    else:  # without an instance, an inherited validator would build the base class
-        validate = partial(kind.__pydantic_validator__.validate_python, self_instance=kind.__new__(kind))
-    return validate(stored, strict=False, by_alias=False, by_name=True)
+        return kind.model_validate(stored, strict=False, by_alias=False, by_name=True)
+    # Like the constructor of a dataclass, give its validators `ArgsKwargs` and an instance, and ignore their result.
+    instance = kind.__new__(kind, **stored)
+    arguments = sys.modules["pydantic_core"].ArgsKwargs((), stored)
+    validate = kind.__pydantic_validator__.validate_python
+    validate(arguments, self_instance=instance, strict=False, by_alias=False, by_name=True)
+    return instance
 
 
 def dump_model(model: Any) -> Any:

@@ -255,6 +255,26 @@ def test_a_subclass_of_a_pydantic_dataclass_with_an_alias_comes_back_as_itself()
         assert round_trip(type(value), value) == value
 
 
+def test_the_validators_of_a_pydantic_dataclass_with_an_alias_run_as_in_its_constructor() -> None:
+    @pydantic.dataclasses.dataclass
+    class Checked:
+        user_id: int = Field(alias="userId")
+
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def has_no_password(cls, arguments: Any) -> Any:
+            assert "password" not in arguments.kwargs
+            return arguments
+
+        @pydantic.model_validator(mode="after")
+        def is_positive(self) -> None:  # without the usual `return self`
+            assert self.user_id > 0
+
+    assert round_trip(Checked, Checked(userId=3)) == Checked(userId=3)
+    with pytest.raises(Unfit):
+        read(Checked, {"user_id": 0})
+
+
 @pytest.mark.parametrize("library", ["dataclasses", "msgspec"])
 def test_a_class_that_imitates_a_model_is_converted_by_its_own_methods(library: str) -> None:
     class Imitation(holder(library, int)):
