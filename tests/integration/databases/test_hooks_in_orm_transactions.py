@@ -208,7 +208,7 @@ def test_concurrent_tasks_wait_only_for_their_own_asynchronous_sessions(shop: Sh
 
     async def main() -> None:
         async with cluster:
-            cluster.resource(AsyncSQLAlchemy("stock", engine, is_durable=False))
+            shop.db.stack.callback(cluster.resource(AsyncSQLAlchemy("stock", engine, is_durable=False)).close)
             await asyncio.gather(place("committed"), place("closed"))
         await engine.dispose()
 

@@ -257,7 +257,7 @@ def test_a_body_can_stream_the_rows_of_an_asynchronous_session(shop: Application
 
     async def main() -> None:
         async with coordlib.AsyncCluster.local() as cluster:
-            cluster.resource(AsyncSQLAlchemy("stock", engine, is_durable=False))
+            shop.db.stack.callback(cluster.resource(AsyncSQLAlchemy("stock", engine, is_durable=False)).close)
             async with cluster.transaction(timeout=LONG):
                 assert (await post(ASGIMiddleware(web, cluster, paths=["/"]))).text == "a"
         await engine.dispose()
