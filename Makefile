@@ -16,7 +16,7 @@ WITH_LOG := $(if $(LOG),--log $(LOG))
 SHARDS ?=
 WITH_SHARDS := $(if $(SHARDS),--shards $(SHARDS))
 
-# IMITATE=macos runs demo, test or test-all under an imitation of macOS. See docs/internals/platforms.md.
+# IMITATE=macos runs demo, test or test-all under an imitation of macOS. See docs/internals/testing.md.
 IMITATION := $(if $(IMITATE),-m tests.support.imitation $(IMITATE))
 
 ## Getting started
@@ -206,7 +206,7 @@ build/orm-suites/%/.unpacked: | $(VENV)/.created
 
 # The benchmark prefers the system's Python, because distributions optimise their builds and pyenv by default does not.
 # To run only some tables, name them, as in ARGS="locks maps". The modelled tables need root. ARGS=--publish runs every
-# row, and needs etcd 3.5 or later first on the PATH. See docs/reference/benchmarks.md.
+# row, and needs etcd 3.5 or later first on the PATH. See docs/reference/performance.md.
 SYSTEM_PYTHON = $(shell PATH=$$(getconf PATH) command -v python3)
 BENCH_PYTHON ?= $(shell $(SYSTEM_PYTHON) -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null \
 	&& echo $(SYSTEM_PYTHON) || echo $(PYTHON))

@@ -73,79 +73,58 @@ nav:
       - Only locks: start/only-locks.md
       - start/tutorial.md
       - start/before-production.md
-      - Example shop: start/shop.md
-      - start/applications.md
-      - start/migrating.md
       - start/guarantees.md
       - Comparison: start/comparison.md
   - Guide:
+      - Your framework:
+          - guide/django.md
+          - guide/fastapi.md
+          - guide/frameworks.md
       - Coordinate:
           - guide/locks.md
-          - guide/sessions.md
           - guide/elections.md
+          - guide/ids.md
       - Share state:
           - guide/maps.md
-          - guide/consistency.md
-          - guide/ids.md
           - guide/events.md
           - guide/aggregates.md
       - Commit together:
           - guide/transactions.md
-          - Django: guide/django.md
-          - SQLAlchemy: guide/sqlalchemy.md
-          - Plain drivers: guide/drivers.md
-          - guide/callee.md
-          - A task for every commit: guide/outbox.md
+          - guide/sqlalchemy.md
+          - guide/databases.md
+          - guide/web-services.md
+          - guide/side-effects.md
+          - guide/row-locks.md
           - guide/services.md
-          - guide/writing-a-resource.md
-      - In your application:
-          - guide/how-it-works.md
-          - guide/lifecycle.md
-          - guide/frameworks.md
-          - guide/adapters.md
+      - When things fail:
           - guide/errors.md
-          - guide/troubleshooting.md
           - guide/testing-your-application.md
   - Operate:
       - operate/deployment.md
-      - operate/single-machine.md
       - operate/security.md
       - operate/sizing.md
       - operate/database-servers.md
       - operate/monitoring.md
       - operate/incidents.md
       - operate/maintenance.md
-      - Members: operate/members.md
-      - Backups: operate/backups.md
+      - operate/backups.md
       - operate/shards.md
       - operate/etcd.md
   - Reference:
       - reference/glossary.md
       - reference/configuration.md
       - reference/command.md
-      - reference/transactions.md
-      - reference/databases.md
-      - reference/web-services.md
-      - Side effects: reference/side-effects.md
-      - Locked tables: reference/row-locks.md
-      - Stopping: reference/stopping.md
-      - Operations and spans: reference/operations.md
-      - Caveats: reference/caveats.md
-      - reference/patches.md
+      - reference/performance.md
       - reference/stability.md
-      - reference/tested.md
-      - reference/benchmarks.md
+      - reference/patches.md
       - reference/changelog.md
       - Python API: []
   - Internals:
       - internals/architecture.md
       - internals/design.md
-      - internals/terms.md
       - internals/divergence.md
       - internals/transaction-protocol.md
       - internals/formats.md
       - internals/formats-disk.md
       - internals/formats-machine.md
       - internals/testing.md
-      - internals/simulation.md
-      - internals/platforms.md

@@ -21,7 +21,7 @@ from benchmarks.model import Model
 __all__ = ["CONTROL", "HEADING", "PAGES", "RECORD", "ROOT", "SUMMARY", "Record", "Row", "Table"]
 
 ROOT: Final = Path(__file__).resolve().parent.parent
-PAGES: Final = ("docs/reference/benchmarks.md", "README.md")
+PAGES: Final = ("docs/reference/performance.md", "README.md")
 RECORD: Final = ROOT / "benchmarks/comparison.json"
 CONTROL: Final = "control"
 """The section whose row has coordlib on both sides."""

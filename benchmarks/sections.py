@@ -1,4 +1,4 @@
-"""The rows of the benchmark. Each section is one table in docs/reference/benchmarks.md."""
+"""The rows of the benchmark. Each section is one table in docs/reference/performance.md."""
 
 from __future__ import annotations
 

@@ -4,8 +4,9 @@ Interceptors that carry a transaction in unary gRPC calls. Copy them into your p
     channel = grpc.intercept_channel(channel, ClientInterceptor(cluster))
     server = grpc.server(executor, interceptors=[ServerInterceptor(cluster)])
 
-Every unary method of that server can then join, so review each one with the checklist in docs/guide/callee.md. Inside a
-transaction, streams are refused, and `future()` waits for the response. The interceptors do not support `grpc.aio`.
+Every unary method of that server can then join, so review each one with the checklist in docs/guide/web-services.md.
+Inside a transaction, streams are refused, and `future()` waits for the response. The interceptors do not support
+`grpc.aio`.
 
 A call takes part only if it uses an intercepted channel and has the transaction's context. To call from another thread,
 use `pool.submit(contextvars.copy_context().run, stub.Reserve, request)`, and wait for the result inside the

@@ -16,7 +16,7 @@ class Shelf:
     A service that keeps its stock in memory.
 
     A service with a database enlists the database instead, and does not need `prepare`, `restore`, `commit` or `abort`.
-    See docs/guide/drivers.md.
+    See docs/guide/databases.md.
     """
 
     def __init__(self, cluster: coordlib.Cluster, pieces: int) -> None:

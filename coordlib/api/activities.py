@@ -102,7 +102,7 @@ class _Phase(IntEnum):
 def closing_error(what: str) -> ClusterClosed:
     return ClusterClosed(
         f"{what} was refused, because the cluster object is closing and accepts no new work. "
-        "docs/reference/stopping.md explains which threads and tasks count as work in progress"
+        "docs/guide/frameworks.md explains which threads and tasks count as work in progress"
     )
 
 

@@ -28,7 +28,7 @@ def finish_abandoned_branches(cluster: Cluster | AsyncCluster, connection: Conne
 
     Call it in Alembic's `env.py`, after `context.configure()`. It does nothing if the command has no revision to apply
     or revert. Otherwise it blocks, and starts `cluster` only if a branch stays prepared. The details are under
-    "Migrations" in docs/reference/databases.md.
+    "Migrations" in docs/guide/databases.md.
 
     Args:
         cluster: A cluster object with which the database is registered, under the same name as in the application.

@@ -17,7 +17,7 @@ isolation is not used because it fails many requests, and REPEATABLE READ defeat
 be named because locking every `get()` would lock the user's row in each request. An unlocked read is itself allowed,
 because middleware and hooks often only look at a row.
 
-See also docs/reference/row-locks.md.
+See also docs/guide/row-locks.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Tests of the procedures in `docs/operate/single-machine.md`, with real processes."""
+"""Tests of the procedures in `docs/operate/deployment.md`, with real processes."""
 
 from __future__ import annotations
 

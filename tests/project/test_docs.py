@@ -132,7 +132,7 @@ def test_the_page_about_the_shop_matches_its_source() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("system", ["Redis", "etcd"])
 def test_the_redis_and_etcd_examples_in_the_migration_guide_run(system: str, request: pytest.FixtureRequest) -> None:
-    blocks = BLOCK.findall(PAGES[ROOT / "docs/start/migrating.md"])
+    blocks = BLOCK.findall(PAGES[ROOT / "docs/start/comparison.md"])
     (source,) = (block for block in blocks if block.startswith(f"# With {system}"))
     exec(source, {system.lower(): request.getfixturevalue(f"{system.lower()}_client")})
 

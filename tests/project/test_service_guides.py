@@ -184,7 +184,7 @@ def test_the_service_in_a_guide_works_as_a_callee_and_as_a_caller(
     for name, source in {"__init__.py": "", **EXISTING_FILES[stack]}.items():
         (tmp_path / "shop" / name).write_text(source)
     laptop.copy_files(f"docs/guide/{stack}.md", tmp_path)
-    laptop.copy_files("docs/guide/callee.md", tmp_path)
+    laptop.copy_files("docs/guide/web-services.md", tmp_path)
     laptop.query("postgres", "CREATE DATABASE orders")
     laptop.query("orders", "CREATE TABLE orders (id bigserial, cents bigint)")
     port = laptop.ports["8000"]

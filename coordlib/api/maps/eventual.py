@@ -6,7 +6,7 @@ between the application's values and the *states* that the replica stores. A key
 and whatever is needed to merge concurrent writes. A deleted key still has a state, but one that is not *live*.
 
 The map's *strategy*, which `resolve=` selects, builds and merges the states. It is `LastWriterWins`, `CounterStrategy`,
-or `Causal`, which implements "keep-all", "set", "max" and "min". See also docs/guide/consistency.md.
+or `Causal`, which implements "keep-all", "set", "max" and "min". See also docs/guide/maps.md.
 """
 
 from __future__ import annotations
@@ -409,7 +409,7 @@ class EventualMap(_EventualMapBase[K, V]):
 
     Reads and writes use this process's copy and do not wait for other processes. The copies converge whenever the
     processes can reach each other. `resolve=` determines the outcome of concurrent writes to the same key (see
-    docs/guide/consistency.md). Values are lists with "keep-all" and "set", and integers with "counter".
+    docs/guide/maps.md). Values are lists with "keep-all" and "set", and integers with "counter".
 
     A write becomes durable shortly after it returns, when it reaches a member's disk (or etcd, if the log is stored
     there). Call `flush` to wait for that. `close()` waits until one member has the write, but for at most a second if

@@ -239,7 +239,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
                 logged and the watch continues. While no member is reachable, the watch logs a warning and waits.
                 If it cannot begin within `request_timeout` (at most 10 seconds), or an earlier watch is still waiting
                 after that time, this method returns anyway. Unless `since` is given, the watch then begins with a
-                reload when the cluster answers. See docs/guide/lifecycle.md#starting. Each call has its own context.
+                reload when the cluster answers. See docs/guide/frameworks.md#starting. Each call has its own context.
             on_reload: A function to call if changes have been dropped from the history before `on_change` received
                 them. The watch logs a warning, calls this function, and reloads the map. `on_change` then receives
                 every current key, and a removal for each missing key that it has received or that existed when the

@@ -120,7 +120,7 @@ def register_databases() -> None:
     database aliases to options for the `Django` resource, and defaults to every alias in `DATABASES`.
 
     From then on, hooks also get the `threading.local` objects whose import paths are in `COORDLIB_THREAD_LOCALS`,
-    and the tables in `COORDLIB_LOCKED_TABLES` are locked as described in docs/reference/row-locks.md. Locked tables
+    and the tables in `COORDLIB_LOCKED_TABLES` are locked as described in docs/guide/row-locks.md. Locked tables
     are an experimental feature: they may change in any minor release.
 
     Raises:

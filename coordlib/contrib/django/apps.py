@@ -7,7 +7,7 @@ branches. It runs for each *resource*, the object that represents a database, on
 
 This module selects the resources whose branches could block the migration. `finish_abandoned` then waits for those
 branches, and registers a resource only if one of its branches is still prepared after a grace period. See "Migrations"
-in docs/reference/databases.md.
+in docs/guide/databases.md.
 
 This is an app because `migrate` does not load the middleware, and replacing the command would conflict with other apps.
 Its `ready()` registers no database, because even `collectstatic` would then need the cluster's settings.

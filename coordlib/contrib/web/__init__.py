@@ -9,13 +9,14 @@ tells the caller whether the callee can commit. A request without the transactio
 The handler's work in one database is its *branch*, and its *hooks* are its `on_commit` and `on_abort` functions.
 
 The middlewares also run every request in a `LockingBlock`. If the request may write, the rows that it reads by key are
-then locked first, in the tables that the application has listed for this (see docs/reference/row-locks.md).
+then locked first, in the tables that the application has listed for this (see docs/guide/row-locks.md).
 
 A process's first request of any kind, or the ASGI lifespan, starts the cluster object in the background. That recovers
 the branches that a dead process has left prepared.
 
 The modules of this package are private. `caller` and `callee` have what the adapters of each side share, `headers` has
-the headers' names, `paths` decides which requests may join, and `responses` adds the vote. See docs/guide/callee.md.
+the headers' names, `paths` decides which requests may join, and `responses` adds the vote.
+See docs/guide/web-services.md.
 """
 
 from __future__ import annotations

@@ -92,7 +92,7 @@ class SQLAlchemy(EngineResource[Session]):
             mysqlclient. Any other engine raises `ConfigError` when it is used inside a transaction. So does a
             connection to MySQL or MariaDB at REPEATABLE READ, so pass `isolation_level="READ COMMITTED"` there.
         locked_tables: The mapped classes or `Table` objects whose rows are locked before they are read by key, in any
-            request that may write and in `locking_rows` blocks. See docs/reference/row-locks.md. This is an
+            request that may write and in `locking_rows` blocks. See docs/guide/row-locks.md. This is an
             experimental feature: it may change in any minor release.
         early_listeners: Pass True to accept `after_commit` listeners, which run at the provisional commit. They should
             pass their work to `Cluster.on_commit`. By default, committing such a session in a transaction raises

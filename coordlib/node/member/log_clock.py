@@ -1,5 +1,5 @@
 """
-The leader's source of the cluster's two kinds of time (see docs/guide/how-it-works.md). This module performs no I/O.
+The leader's source of the cluster's two kinds of time (see docs/operate/deployment.md). This module performs no I/O.
 
 All members must reach the same result when they apply an entry, so they cannot consult their own clocks. Instead, the
 leader's `RequestService` puts the time into the log:

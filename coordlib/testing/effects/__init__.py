@@ -1,5 +1,5 @@
 """
-The opt-in check that logs the side effects of a joined request. See docs/guide/callee.md.
+The opt-in check that logs the side effects of a joined request. See docs/guide/web-services.md.
 
 A request is *joined* if it runs in its caller's transaction. A *side effect* is anything that an abort of that
 transaction cannot undo, such as writing a file or sending mail. The check works in these steps:
@@ -45,7 +45,7 @@ def report_effects(*, accepted: Iterable[str] = ()) -> AbstractContextManager[ob
     Log a warning whenever a joined request does something that an abort cannot undo, such as writing a file.
 
     Also log one whenever any request or `locking_rows` block writes to a locked table after reading it without a lock.
-    See docs/reference/side-effects.md for both.
+    See docs/guide/side-effects.md for both.
 
     In a staging server, call it at start-up. In a test, use the result as a context manager, which turns the check off
     again::

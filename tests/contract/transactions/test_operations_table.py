@@ -26,7 +26,7 @@ from coordlib.errors import KeyExists, StaleGrant, TransactionRefused, UsageErro
 from tests.support.accounts import Account, Renamed
 from tests.support.completeness import check_complete
 
-PAGE = Path(__file__).resolve().parents[3] / "docs/reference/transactions.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/guide/transactions.md"
 CLAIM = "kept, or refused if it may be retried"
 ABORTS = "refused, and the transaction aborts"
 BLOCKING_SNAPSHOT = "reads its snapshot, except in `AsyncCluster`"
@@ -494,7 +494,7 @@ def test_every_public_operation_is_in_the_table() -> None:
                 owner = name.removeprefix("Async")
                 operations |= {f"{SAME_AS.get(owner, owner)}.{method}" for method in methods_of(kind)}
     missing = sorted(name for name in operations if not any(fnmatchcase(name, pattern) for pattern in patterns))
-    assert not missing, f"add {missing} to the table in docs/reference/transactions.md, or to NOT_IN_TABLE in this file"
+    assert not missing, f"add {missing} to the table in docs/guide/transactions.md, or to NOT_IN_TABLE in this file"
     assert [pattern for pattern in patterns if not any(fnmatchcase(name, pattern) for name in operations)] == []
 
 

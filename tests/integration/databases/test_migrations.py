@@ -263,7 +263,7 @@ def test_with_nothing_to_apply_recovery_still_frees_the_locks_that_a_handler_nee
 
 def set_up_alembic(project: Project) -> Path:
     """Add the documented recipe and one revision to `project`, and return the path of `env.py`."""
-    page = (ROOT / "docs/reference/databases.md").read_text("utf-8")
+    page = (ROOT / "docs/guide/databases.md").read_text("utf-8")
     (recipe,) = re.findall(r"^# migrations/env.py.*?(?=^```)", page, re.M | re.S)
     recipe = recipe.replace('"orders", engine', '"orders", engine, is_durable=False')
     url = str(project.engine.url).replace("%", "%%")

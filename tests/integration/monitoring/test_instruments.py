@@ -51,11 +51,11 @@ def test_operation_metrics_have_stable_names(cluster: coordlib.Cluster, site: Si
 
 
 def test_every_name_of_an_operation_is_documented() -> None:
-    page = Path(coordlib.__file__).parents[1].joinpath("docs/reference/operations.md").read_text()
+    page = Path(coordlib.__file__).parents[1].joinpath("docs/operate/monitoring.md").read_text()
     documented = {"transaction"}
     for prefix, names in re.findall(r"^\| `(\w+\.)` \| ([^|]*)\|", page, re.MULTILINE):
         documented |= {prefix + name for name in re.findall(r"`(\w+)`", names)}
-    check_complete(required=get_args(OperationName), listed=documented, where="docs/reference/operations.md")
+    check_complete(required=get_args(OperationName), listed=documented, where="docs/operate/monitoring.md")
 
 
 def test_locks_report_their_waits_holds_and_timeouts(cluster: coordlib.Cluster, site: Site) -> None:

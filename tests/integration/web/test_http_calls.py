@@ -226,7 +226,7 @@ def test_other_redirects_are_accepted(shop: Shop, library: str) -> None:
 @pytest.mark.parametrize("source", ["reference", "docstring"])
 @pytest.mark.parametrize("own_prefix", ["https://", "{url}", "{url}/"])
 def test_the_recipe_for_requests_reaches_a_service_over_tls(shop: Shop, source: str, own_prefix: str) -> None:
-    page = Path(__file__).resolve().parents[3] / "docs/reference/web-services.md"
+    page = Path(__file__).resolve().parents[3] / "docs/guide/web-services.md"
     text = page.read_text("utf-8") if source == "reference" else inspect.getdoc(Adapter) or ""
     (recipe,) = re.findall(r"^ *adapter = Adapter\(origins\).*\n(?:.+\n)+", text, re.MULTILINE)
     authority = trustme.CA()

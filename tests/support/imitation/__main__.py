@@ -4,7 +4,7 @@ Run Python on Linux, but make it behave as if it were on macOS or Windows. Pytho
     python -m tests.support.imitation macos -m pytest tests/unit
 
 This module prepares the environment, and `sitecustomize.py` changes each interpreter as it starts. The kernel and the
-C extensions are still those of Linux. See docs/internals/platforms.md.
+C extensions are still those of Linux. See docs/internals/testing.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Explain why a history is illegal, with a table and a timeline. docs/internals/simulation.md has an example."""
+"""Explain why a history is illegal, with a table and a timeline. docs/internals/testing.md has an example."""
 
 from __future__ import annotations
 

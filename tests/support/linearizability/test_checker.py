@@ -395,7 +395,7 @@ def test_locks_get_the_same_verdict_as_from_the_naive_checker(operations: list[O
 
 
 def test_the_example_in_the_documentation_matches_the_real_output() -> None:
-    document = (Path(__file__).resolve().parents[3] / "docs/internals/simulation.md").read_text(encoding="utf-8")
+    document = (Path(__file__).resolve().parents[3] / "docs/internals/testing.md").read_text(encoding="utf-8")
     shown = document.split("## Histories")[1].split("```text")[1].split("```")[0].strip()
     million = 1_000_000
     operations = [
