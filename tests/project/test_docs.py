@@ -42,13 +42,8 @@ PAGES = {path: path.read_text("utf-8") for path in (ROOT / "README.md", *sorted(
 BLOCK = re.compile(r"^ *(?:```py(?:thon)?\b[^\n]*|<!-- test)\n(.*?)^ *(?:```|-->)$", re.M | re.S)
 ASYNCIO_LABEL = "With asyncio:\n\n"
 FILE_NAME = re.compile(r"# ([\w/]+\.py)\b")
-SHOP = {
-    f"# {path.relative_to(ROOT / 'examples')}\n{path.read_text('utf-8')}"
-    for pattern in ("orders.py", "shipping.py", "inventory/[!_]*.py")
-    for path in (ROOT / "examples/shop").glob(pattern)
-}
 OTHER_SYSTEM = re.compile(r"# With (Redis|etcd|Dask|Ray|joblib)\b")
-SERVICE_GUIDES = {ROOT / f"docs/guide/{name}.md" for name in ("django", "sqlalchemy", "drivers", "outbox")}
+SERVICE_GUIDES = {ROOT / f"docs/guide/{name}.md" for name in ("django", "fastapi", "sqlalchemy")}
 STARTS_A_SERVER = re.compile(r'fixture\("(conninfo|etcd_url|\w+_server)"\)|PostgreSQLServer\(')
 
 
@@ -125,10 +120,6 @@ def _import_as(path: Path, source: str) -> None:
     importlib.import_module(".".join(path.with_suffix("").parts))
 
 
-def test_the_page_about_the_shop_matches_its_source() -> None:
-    assert SHOP - set(BLOCK.findall(PAGES[ROOT / "docs/start/shop.md"])) == set()
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("system", ["Redis", "etcd"])
 def test_the_redis_and_etcd_examples_in_the_migration_guide_run(system: str, request: pytest.FixtureRequest) -> None:
@@ -199,7 +190,7 @@ def test_the_code_blocks_of_a_page_run(
             stack.callback(lambda: runner.run(async_stack.aclose()))
         for block in BLOCK.finditer(PAGES[page]):
             source = dedent(block[1])
-            if source in SHOP or OTHER_SYSTEM.match(source) or source.startswith(("# abort.py", "# test_visits.py")):
+            if OTHER_SYSTEM.match(source) or source.startswith(("# abort.py", "# test_visits.py")):
                 continue  # these blocks have their own tests
             if named := FILE_NAME.match(source):
                 _import_as(Path(named[1]), source)
