@@ -26,13 +26,12 @@ RECORD: Final = ROOT / "benchmarks/comparison.json"
 CONTROL: Final = "control"
 """The section whose row has coordlib on both sides."""
 SUMMARY: Final = (
-    ("locks", "Lock and unlock", ("etcd", "Redis", "PostgreSQL")),
-    ("locks", "Longest wait of 4 processes sharing a lock", ("Redis",)),
-    ("locks", "Failover after the leader is killed", ("etcd",)),
-    ("orders", "Order across two web services", ("plain commits", "manual 2PC with etcd")),
-    ("orders", "Orders sharing one row", ("plain commits", "manual 2PC with etcd")),
+    ("locks", "Lock and unlock", "etcd"),
+    ("locks", "Longest wait of 4 processes sharing a lock", "Redis"),
+    ("locks", "Failover after the leader is killed", "etcd"),
+    ("orders", "Order across two web services", "plain commits"),
 )
-"""The section, title and peers of each line of the README's table."""
+"""The section, title and peer of each line of the README's table."""
 
 _COLUMNS: Final = ("", "coordlib", "peer", "its result", "ratio", "coordlib is")
 _LINE: Final = "{:58} {:>9}  {:20} {:>10}  {:22} {}"
@@ -57,8 +56,11 @@ def _factor(ratio: float) -> float:
     return max(ratio, 1 / ratio)
 
 
-def _markdown(lines: Iterable[Sequence[str]]) -> str:
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+def markdown(heading: Sequence[str], lines: Iterable[Sequence[str]], text_columns: int) -> str:
+    """Return a Markdown table. The columns after the first `text_columns` hold figures, and are aligned right."""
+    rule = "|" + "---|" * text_columns + "---:|" * (len(heading) - text_columns)
+    first, *others = (f"| {' | '.join(line)} |" for line in (heading, *lines))
+    return "\n".join([first, rule, *others])
 
 
 @dataclass(frozen=True)
@@ -160,22 +162,22 @@ class Record:
         return "\n".join([*(_LINE.format(*cells) for cells in self._lines(name)), *self.tables[name].notes()])
 
     def _summary(self) -> str:
-        def cell(name: str, title: str, peers: Sequence[str]) -> str:
-            rows = {row.peer: row for row in self.tables[name].rows if row.title == title}
-            return ", ".join(f"{_ratio(median(rows[peer].ratios))} x {peer}" for peer in peers)
+        def cell(name: str, title: str, peer: str) -> str:
+            (row,) = (row for row in self.tables[name].rows if (row.title, row.peer) == (title, peer))
+            return f"{_ratio(median(row.ratios))}x"
 
-        lines = [["coordlib's time", "on one machine", "with a modelled network and disk"], ["---"] * 3]
-        for name, title, peers in SUMMARY:
-            lines.append([title, cell(name, title, peers), cell(f"{name}-modelled", title, peers)])
-        return _markdown(lines)
+        lines = [
+            [title, peer, cell(name, title, peer), cell(f"{name}-modelled", title, peer)]
+            for name, title, peer in SUMMARY
+        ]
+        return markdown(["coordlib's time", "compared with", "one machine", "modelled network and disk"], lines, 2)
 
     def _block(self, name: str) -> str:
         if name == "conditions":
             return textwrap.fill(self.conditions, 120)
         if name == "summary":
             return self._summary()
-        alignment = ["---", "---:", "---", "---:", "---:", "---"]
-        return "\n\n".join([_markdown([_COLUMNS, alignment, *self._lines(name)]), *self.tables[name].notes()])
+        return "\n\n".join([markdown(_COLUMNS, self._lines(name), 1), *self.tables[name].notes()])
 
     def fill(self, page: str) -> str:
         """Return the text of `page` with its generated blocks replaced by these results."""

@@ -74,9 +74,7 @@ def test_the_page_has_one_table_for_each_section() -> None:
 def test_no_row_is_measured_twice_and_the_summary_names_only_measured_rows() -> None:
     """A row that the summary lacks would fail a publishing run at its very end."""
     assert len(set(ROWS)) == len(ROWS)
-    wanted = {
-        (name + suffix, title, peer) for name, title, peers in SUMMARY for peer in peers for suffix in ("", "-modelled")
-    }
+    wanted = {(name + suffix, title, peer) for name, title, peer in SUMMARY for suffix in ("", "-modelled")}
     assert wanted <= set(ROWS)
 
 
@@ -180,7 +178,7 @@ def test_a_run_publishes_every_row_or_nothing(fails: bool, tmp_path: Path, monke
         assert after == before
     else:
         assert after[0].count("| 7.00 |") == len(ROWS)
-        assert "7.00 x etcd" in after[1]
+        assert "| etcd | 7.00x | 7.00x |" in after[1]
 
 
 class SaysItsName:
