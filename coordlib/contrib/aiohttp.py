@@ -3,7 +3,7 @@ A middleware for aiohttp's client that propagates the current transaction to the
 
 A request to one of those services takes part in the transaction. The *call* is coordlib's record of one such request.
 It provides the header that names the transaction, and receives the service's *vote* from the response, which says
-whether the service can commit. See docs/guide/transactions.md.
+whether the service can commit. See docs/guide/web-services.md.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ It provides the header that names the transaction, and receives the service's *v
 whether the service can commit.
 
 The two libraries have the same interface, but do not accept each other's objects, so each request is handled with the
-library that created it. See docs/guide/transactions.md.
+library that created it. See docs/guide/web-services.md.
 """
 
 from __future__ import annotations
@@ -163,10 +163,19 @@ class Transport(_installed.BaseTransport):  # type: ignore[misc]
     aborts. `coordlib.contrib.web.independent_calls` and `coordlib.independent` make exceptions to that rule. A
     request is also refused if its service depends on whether the server resolves "." and ".." in its path.
 
+    A redirect to an unlisted URL is usually caused by a missing trailing slash behind a gateway. If it is deliberate,
+    as for an upload, send the request in `coordlib.independent`. Clients resolve a literal ".." before coordlib sees
+    the URL, so "/billing/../vouchers" is a request for the unlisted "/vouchers". Validate any input that you put in a
+    path.
+
+    The wait for a response ends at most a second after the transaction's timeout, although a body that keeps trickling
+    in can take longer.
+
     Args:
         origins: The services that take part. For services that share a gateway, add each one's path prefix.
         transport: The transport that actually sends the requests, by default the `HTTPTransport` of the client's
-            library. Configure TLS, proxies and connection limits there.
+            library. Configure TLS, proxies and connection limits there, because httpx ignores the client's own TLS
+            options, and bypasses this transport if the client has `proxy=` or `mounts=`.
 
     Raises:
         ConfigError: A service is not of the form "http://host:port" or "http://host:port/prefix".

@@ -3,7 +3,7 @@ An adapter for requests that propagates the current transaction to the listed se
 
 A request to one of those services takes part in the transaction. The *call* is coordlib's record of one such request.
 It provides the header that names the transaction, and receives the service's *vote* from the response, which says
-whether the service can commit. See docs/guide/transactions.md.
+whether the service can commit. See docs/guide/web-services.md.
 """
 
 from __future__ import annotations
@@ -47,7 +47,8 @@ class Adapter(HTTPAdapter):
             session.mount(prefix, adapter)
 
     It behaves like `coordlib.contrib.httpx.Transport`. A session uses only the adapter with the longest matching
-    prefix, so a request that goes to another adapter stays outside the transaction.
+    prefix, so a request that goes to another adapter stays outside the transaction. Mount this adapter after your own,
+    and list the origins without a trailing slash.
 
     Args:
         options: Keyword arguments for `HTTPAdapter`.

@@ -28,6 +28,11 @@ Importing a module of this package only declares its patches. They are installed
 `callees` or by `coordlib.defer_until_commit`. The modules are nevertheless *preloaded*, which means imported while the
 application starts. If they were imported at the first transaction, a deployment might have replaced the files by then,
 and the process would mix two versions of coordlib.
+
+A worker waits for the outcomes of its votes before it exits, because its hooks exist only in memory. It does not keep
+each request open until the outcome, which would deadlock in-process test clients and miss hosted services. It does not
+block SIGTERM, because a signal mask applies to one thread and is inherited by child processes. Nor does uvicorn's
+shutdown close the cluster object, which a program that embeds uvicorn may still need.
 """
 
 from __future__ import annotations

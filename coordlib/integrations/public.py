@@ -42,6 +42,24 @@ def defer_until_commit(library: LibraryName, /, *others: LibraryName) -> None:
 
     This function is experimental: it may change in any minor release.
 
+    Revoking a task also waits for the commit, so a worker may start it in the meantime. Other changes to a queue, such
+    as emptying it, take effect at once. Eager tasks, and the signals and middleware around publishing, still run inside
+    the transaction. Queues that write through a registered database are left alone, because they commit with its rows.
+    These notes apply to callees too:
+
+    * Celery: A task's `retry()` is sent at once, and `revoke(wait=True)` is refused. So is `replace()`, in any
+      transaction, unless the task is eager. `Retry`, `Reject` and `Ignore` roll a transaction back like any exception,
+      so raise them after the block to keep its work.
+    * Unique tasks: An abort would not release their lock, so send them from `Cluster.on_commit`. Those of celery-once
+      and celery-singleton are refused. Any other override of `apply_async()` or `delay()`, or Dramatiq middleware with
+      `before_enqueue()`, is logged once as `transaction.undeferred-step`, so that you can review it. RQ's `unique=True`
+      and huey's `lock_task()` are safe.
+    * RQ: Queueing with `pipeline=` or in a `Group` is refused, and so is cancelling or removing a job that is already
+      in Redis. Saving such a job takes effect at once. django-rq is covered, but the package rq-scheduler is not.
+    * Dramatiq: A `delay` counts from the commit.
+    * Django's mail: Reports from `AdminEmailHandler` are sent at once. The request cannot see the server's reply. After
+      an outage, the SMTP backend repeats only the unsent mails of a batch, whereas other backends repeat all of it.
+
     Args:
         library: One of "celery", "rq", "dramatiq", "huey" and "django-mail".
         others: Any further libraries.

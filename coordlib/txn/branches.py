@@ -234,13 +234,88 @@ class Resource(Recoverable, Generic[C]):
     """
     The base class of databases and other stores that take part in transactions.
 
-    A subclass implements `begin`, `prepared` and `finish`. `C` is the type that `Transaction.enlist` returns::
+    Any store can take part if it can *prepare*: save a change durably without applying it, and later apply or discard
+    it, even after a crash. You write two classes. The resource begins branches, and lets recovery finish those that a
+    dead process has prepared. Its `Branch` is one transaction's work in the store. `C` is the type that
+    `Transaction.enlist` returns.
 
-        class Spool(Resource[list[str]]):
-            def begin(self, gtid, bqual, remaining_s):
-                return SpoolBranch(self, gtid, bqual)
+    This outbox keeps messages in a SQLite table, from which another program would send the committed ones::
 
-    The methods may block, but each needs a timeout. Several threads may call them at the same time.
+        import json
+        import sqlite3
+        from collections.abc import Callable
+        from contextlib import closing
+        from typing import Any
+
+        import coordlib
+        from coordlib.databases import Branch, BranchHeuristic, Finish, PreparedBranch, Resource, Vote
+
+        def query(sql: str, *values: object) -> list[Any]:
+            with closing(sqlite3.connect("outbox.db", isolation_level=None)) as connection:
+                connection.execute("PRAGMA synchronous = EXTRA")
+                return connection.execute(sql, values).fetchall()
+
+        class Outbox(Resource[list[str]]):  # enlist() returns a list[str]
+            def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> "Batch":
+                return Batch(self, gtid, bqual)
+
+            def prepared(self) -> list[PreparedBranch]:
+                sql = "SELECT gtid, bqual FROM outbox WHERE (cluster, name, state) = (?, ?, 'prepared')"
+                rows = query(sql, self.cluster, self.name)
+                return [PreparedBranch(gtid, bqual, "outbox.db") for gtid, bqual in rows]
+
+            def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
+                where, key = "WHERE (cluster, gtid, bqual) = (?, ?, ?)", (self.cluster, branch.gtid, branch.bqual)
+                state = "committed" if commit else "rolled back"
+                if query(f"UPDATE outbox SET state = ? {where} AND state = 'prepared' RETURNING 1", state, *key):
+                    return Finish.DONE
+                # Rows are never deleted, so a branch without one has not committed.
+                was_committed = query(f"SELECT state FROM outbox {where}", *key) == [("committed",)]
+                return Finish.found(was_committed, commit)
+
+        class Batch(Branch[list[str]]):
+            def __init__(self, outbox: Outbox, gtid: bytes, bqual: bytes) -> None:
+                super().__init__(outbox, bqual, connection=[])
+                self.outbox, self.gtid = outbox, gtid
+
+            def prepare(self) -> Vote:
+                if not self.connection:
+                    return Vote.READ_ONLY
+                self._save("prepared")
+                return Vote.YES
+
+            def commit_one_phase(self) -> None:  # replaces prepare() if there is no other participant or lock
+                self._save("committed")
+
+            def commit(self) -> None:
+                self._finish(commit=True)
+
+            def rollback(self) -> None:
+                self._finish(commit=False)
+
+            def _save(self, state: str) -> None:
+                key = self.outbox.cluster, self.outbox.name, self.gtid, self.bqual
+                query("INSERT INTO outbox VALUES (?, ?, ?, ?, ?, ?)", *key, state, json.dumps(self.connection))
+
+            def _finish(self, commit: bool) -> None:
+                result = self.outbox.finish(PreparedBranch(self.gtid, self.bqual, "outbox.db"), commit)
+                if result not in (Finish.DONE, Finish.ALREADY):
+                    raise BranchHeuristic(result, "the row was changed by hand")
+
+        query("CREATE TABLE outbox (cluster, name, gtid, bqual, state, messages)")
+
+        with coordlib.local() as cluster:
+            outbox = cluster.resource(Outbox("outbox"))
+            with cluster.transaction() as tx:
+                cluster.map("orders")["o-1"] = "placed"
+                tx.enlist(outbox).append("Thank you!")
+
+    The methods may block, but each needs a timeout. Several threads may call them at the same time, and another process
+    may finish the same branch concurrently.
+
+    The other methods are optional, but a store that reads from snapshots must override `Branch.has_snapshot`. If it has
+    an asynchronous driver, derive from `AsyncResource` and `AsyncBranch`. Otherwise, asynchronous transactions call
+    your methods on threads.
 
     Attributes:
         name: The name of the resource, which must be the same in every process that uses the same store.

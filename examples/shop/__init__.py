@@ -1,1 +1,1 @@
-"""A shop whose two web services share a transaction. Start it with `make shop`, and see docs/start/shop.md."""
+"""A shop whose two web services share a transaction. Start it with `make shop`, and see README.md."""

@@ -45,6 +45,9 @@ def independent_calls() -> Iterator[None]:
     that the calls are independent of the caller's own database work and of its changes to maps, counters and streams,
     and that two SQLAlchemy engines for one database are independent of each other. Use a plain `with` in asynchronous
     code too.
+
+    The row of an API key is shared too. If a service updates it only occasionally, send one request outside the
+    transaction first.
     """
     block_id = current_context.get().independent_calls_id or object()  # a nested block shares the outer block's id
     with changed_context(independent_calls_id=block_id):
@@ -76,6 +79,10 @@ def expecting(*results: int | type[Exception]) -> Iterator[None]:
     writing, answers a request such as a POST with a 5xx, or does not answer, and if a hosted service raises.
 
     Nested blocks add up. Use a plain `with` in asynchronous code too.
+
+    GET, HEAD, OPTIONS and TRACE requests need no declaration. A repeat needs the same method, body and URL, or the
+    target of a redirect that keeps the method, and a streamed or multipart body must be the same object. For a hosted
+    service, it needs the same method and arguments.
 
     Args:
         results: HTTP statuses, and classes of coordlib's errors. A class includes its subclasses.

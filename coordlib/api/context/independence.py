@@ -3,6 +3,9 @@ The block of `with coordlib.independent():`, whose work takes effect whether or 
 
 Code finds out from context variables which transaction it works for. The block clears those variables, and restores
 them at its end, so that the code inside behaves as if there were no transaction.
+
+`independent()` and `independent_calls()` are context managers, so that they work with libraries that hide their HTTP
+client. A declaration covers only one block, or else "create these" followed by "confirm these" would pass the check.
 """
 
 from __future__ import annotations

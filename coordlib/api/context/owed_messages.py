@@ -7,6 +7,9 @@ message here, and the next attempt at the event publishes only those. The same g
 outage, since `on_commit(task.delay)` is the other way to defer a message.
 
 The record is in memory. If it is lost, the event has not been acknowledged, so its handler is called again.
+
+This covers consumer groups, and projections without `into=`. It does not cover the messages of a service that the
+handler calls, of a task that outlives the handler, or of a transaction on a thread without the handler's context.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ Carrying the application's context variables over to a hook.
 A hook runs later than the code that registered it, and possibly in another thread or task. It should still see that
 code's context variables, such as a request id for logging. So `HookRegistrar` calls `capture_variables` when a hook is
 registered, and the captured values are restored while the hook runs.
+
+Hooks get only the thread-locals that the application declares, because an undeclared one may hold a connection.
+coordlib declares none on behalf of other libraries, whose names are private.
 """
 
 from __future__ import annotations

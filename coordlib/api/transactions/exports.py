@@ -103,11 +103,32 @@ class ExportedCall:
 
     The transaction cannot commit until the other application has voted in favour and its vote is passed to `receive`.
 
-    For example::
+    Send the vote with every response, including errors, and receive it before you look at the status. Otherwise a
+    harmless "not found" aborts the transaction, and a conflict is not retried. Here are both sides of a call::
 
-        with cluster.export_transaction("Reserve") as call:
-            response = send(request, call.header, timeout=call.timeout)
-            call.receive(response.vote)
+        def serve(header, sku):  # the callee returns a status and a vote
+            try:
+                tx = cluster.join_transaction(header, "Inventory.Reserve")
+            except coordlib.TransactionAborted as refusal:  # the transaction has expired
+                return "refused", refusal.vote
+            try:
+                with tx:
+                    reserve(sku)
+            except Exception as error:  # catch it outside the block, so that the vote reflects it
+                return type(error).__name__, tx.vote
+            return "ok", tx.vote
+
+        @cluster.transactional
+        def order(sku):  # the caller
+            with cluster.export_transaction("Inventory.Reserve") as call:
+                status, vote = serve(call.header, sku)  # wait for at most call.timeout seconds
+                with expecting(coordlib.ServiceError):  # the callee may fail without writing
+                    call.receive(vote)
+            cluster.map("orders")[sku] = status
+
+    Both sides must use the same name for the call. To talk to coordlib's middleware or transport, use the HTTP method
+    as the name, and the headers `Coordlib-Transaction` and `Coordlib-Vote`. Call `cluster.start(wait=False)` when your
+    server starts, so that it recovers the branches of its predecessor.
 
     If the request fails because the transaction has timed out, the `with` block raises `TransactionAborted` instead.
 

@@ -88,7 +88,8 @@ class _TransactionBase:
         Descriptions of the participants that had not confirmed the commit when the block ended. It is normally empty.
 
         The transaction has committed, but its changes in these participants may remain invisible until recovery
-        finishes them.
+        finishes them. The block waits for an unreachable participant for two seconds, and for a database that hangs
+        until two seconds after the timeout. In a decorated function, read this property in an `on_commit` hook.
         """
         return self._lifecycle.scope.work.unfinished if self._lifecycle.has_begun else ()
 
@@ -145,6 +146,14 @@ class _TransactionBase:
         commit. A guard forces the decision to be recorded in the log, so the lock must be on the same shard as the
         transaction's maps, and every database must support two-phase commit.
 
+        Without a guard, a transaction with a single database protects its locks as follows. On PostgreSQL, its commit
+        holds an advisory lock, for which the next holder's transaction waits before it reads. A holder that pauses
+        there delays the next one until its timeout, and a commit under more than 32 locks delays the holders of all
+        locks. Other databases commit in two phases, except for SQLite, whose transactions never overlap. Neither
+        applies to semaphores with several permits, or to locks with `protects_rows=False`. So on PostgreSQL, you also
+        need a guard if the next holder reads through an HTTP or gRPC call, if the role may not call
+        `pg_advisory_xact_lock` and `pg_advisory_xact_lock_shared`, or if you break the lock with `force=True`.
+
         Raises:
             UsageError: Those conditions are not met, or another application began the transaction.
         """
@@ -170,6 +179,12 @@ class _TransactionBase:
         back, a call that has written, or a nested transaction block that has failed. The same is true if a driver's
         connection is enlisted, because coordlib does not see its statements, and if a task outside of the block has
         written in the meantime, because its work is undone too.
+
+        A session's `rollback()` or `close()` undoes only its SQL. It prevents the commit if another participant has
+        worked since the session's first write, unless that work followed a failed last statement. Rolling back all
+        writes to a database prevents the commit if any other work came before them, except in a get-or-create or a
+        retried insert. To avoid both, put only the SQL that may fail in `begin_nested()`, or each whole attempt in this
+        block, and do the other work after those writes.
         """
         return self._scope.savepoint()
 
@@ -194,10 +209,24 @@ class _TransactionBase:
 
         The hook also runs if the block raises `HeuristicOutcome`. After `TransactionOutcomeUnknown`, it runs in the
         background if the cluster's log shows that the transaction has committed. The log has no record of one with a
-        single database or service and nothing else. A cancellation during the commit waits for the hook.
+        single database or service and nothing else. Up to 10,000 transactions wait like that for up to an hour, and
+        `Cluster.close` waits until 5 s after their block has ended. Beyond that, hooks are dropped with an error.
+
+        A cancellation during the commit waits for the commit and then for the hooks, each until 10 s after the deadline
+        or the cancellation, whichever is later. The remaining hooks are then dropped, as they are after Ctrl-C in one
+        of them. The hooks of an `async with` run in a task of their own, so they must remove any
+        `async_scoped_session` that they use. Those of a "requires_new" block run inside the outer transaction.
 
         In a hosted service or an HTTP callee, the hook runs in that process when the outcome arrives: on a new thread,
         or in the event loop of an `AsyncCluster`. The caller waits for such hooks for up to a second.
+
+        On another thread, the hook has the context variables of the code that registered it, Flask's `current_app`, and
+        any declared thread-locals. In a Django callee, it also has the tenant of django-tenants, and PostgreSQL's
+        search path, role, time zone and custom variables as the request has set them without `LOCAL`. After an unknown
+        outcome, it has the tenant but none of these settings.
+
+        If an event's handler began the transaction, a hook that raises the error of an outage, such as an `OSError`,
+        fails that attempt at the event, and is called again.
         """
         HookRegistrar(self._lifecycle.scope).add("on_commit", hook)
 
@@ -235,6 +264,42 @@ class Transaction(_TransactionBase):
     It commits at the end of the block, or rolls back if the block raises. `Cluster.transaction` lists the errors. In an
     `async def` whose work runs on threads, such as a FastAPI dependency, use `async with` to avoid blocking the event
     loop.
+
+    **Tasks and threads.** Tasks that are started in the block belong to the transaction, and so does
+    `asyncio.to_thread`. They may use maps, counters, streams, aggregates and locks, and enlist databases, concurrently,
+    but must do everything else sequentially. Each call such as `add` stays atomic among them, but a `get` followed by a
+    `put` needs a lock. Start a task that outlives the block with `context=contextvars.Context()`, or its calls will
+    raise. A new thread does not belong to the transaction, even with Python's `thread_inherit_context` flag (although
+    an event loop in it then does), but can take part through `map`, `counter`, `service` and `enlist`.
+
+    A nested block that is still running prevents the commit, and so does a job that has written, as after a timeout
+    around `to_thread` or `sync_to_async`. coordlib misses a job's writes through a driver's connection that was
+    enlisted outside it, through `async_to_sync`, or in an AnyIO `run_sync` that was imported by name before the first
+    transaction. Put `@cluster.transactional` on such a job.
+
+    **Contexts.** The block must end in the context in which it began, which rules out a plain `def` dependency in
+    FastAPI. A generator that yields inside the block leaves its caller in the transaction. Another cluster object can
+    read, take locks and register hooks there, although an `AsyncCluster` cannot register them with a `Cluster`'s
+    transaction. Its writes and calls are refused.
+
+    **Locks.** The transaction can take a lock again in the same mode, and gets the same grant, whose `ttl` keeps
+    running. Any other overlap raises `UsageError`. Its tasks share its permits of a semaphore, and ask for new ones in
+    turn, so give them a `timeout` instead of `blocking=False`. A lock of a different cluster is kept too, but if its
+    holder dies, it may pass on before recovery has committed the rows.
+
+    Acquiring a lock raises `TransactionConflict` if a database already has a snapshot, which is so after the first
+    query at REPEATABLE READ or above, or if the wait suggests a deadlock. A function that can be retried gives up after
+    50 ms if the lock is out of order or follows the use of a database, and after 1 s for any other lock but its first.
+    Its retry first takes all the locks of the previous attempt. Other transactions wait for half of their remaining
+    time for a lock that is out of order. So does any transaction for a semaphore that another of its tasks is using.
+
+    **Interrupts.** An exception from a signal handler rolls the transaction back, unless the decision is on its way. If
+    it comes in the few instructions at either edge of a `with` block, the transaction stays open until its timeout or
+    until this object is dropped. `Cluster.transactional` has no such gap, so prefer it in programs that continue
+    afterwards, such as Celery workers with a soft time limit. In an event loop, cancel the task instead.
+
+    **Ranges.** A range of keys that was read is checked against the map's history. If that history is trimmed before
+    the commit, even a write outside the range causes a conflict. `Admin.limit_history` makes more room.
     """
 
     def __enter__(self) -> Self:

@@ -129,7 +129,19 @@ class ASGIMiddleware:
 
     The handler's branch is finished when its response starts, so a streaming body can read but not write. But if
     a SQLAlchemy session still has to be committed at that point, as by a dependency with `yield`, the response waits
-    until the application has returned. Starlette's background tasks run after the commit, and not after an abort.
+    until the application has returned, with up to 16 MiB of its body. Later code can still read, register hooks, and
+    write in `coordlib.independent`. Plain drivers and outer middleware are not checked for such late writes.
+
+    Starlette's background tasks run after the commit, and not after an abort or a status of 400 or above, unless you
+    add them in `coordlib.independent`. They normally run before the request's dependencies are closed, but afterwards
+    if one commits or holds a lock beyond its `yield`, and under Daphne or a test client. They can then still use the
+    request's uploads and its SQLAlchemy session, unless that was bound to a `Connection` or has called a stored
+    function.
+
+    A task that the handler has started cannot use coordlib once the response has started. `BaseHTTPMiddleware` and
+    `@app.middleware("http")` run a streamed body in such a task. If that body needs coordlib, put such a middleware
+    outside this one, where it must not produce responses or commit sessions. FastAPI's handler for status 500 is always
+    outside, so a joined request gets a plain 500 response instead.
 
     The application's lifespan fails to start if a library cannot be patched (see docs/reference/patches.md). When the
     server stops, the lifespan ends only after the joined transactions have their outcomes.
@@ -138,13 +150,37 @@ class ASGIMiddleware:
 
         app.mount("/shop", ASGIMiddleware(shop, cluster, paths=["POST /orders"]))
 
+    These rules apply to the middlewares for WSGI and Django too:
+
+    * Use the same cluster object as the handlers do, and register their databases when the worker starts.
+    * In a burst, joined requests wait for a database connection before they enter the application, at most until their
+      deadline. They may use three quarters of the pool. An ORM gets its connection back at the vote, whereas a plain
+      driver's stays in use until the outcome is known.
+    * A write counts for the vote even if the handler has rolled it back. So does Django's `set_rollback(True)`, and a
+      failed statement may count too.
+    * A handler that fails after it has only locked rows through an ORM votes as if it had written nothing. On
+      PostgreSQL, its locks do count if it has called an unknown function, has used the driver's connection, or runs at
+      SERIALIZABLE. If it succeeds, PostgreSQL keeps them until the decision, and the request counts as a writing call.
+    * A transaction block in the handler must end before the response starts, so a FastAPI dependency that yields one
+      needs `scope="function"`.
+    * If your own middleware begins a transaction, a view that raises commits nothing, whereas one that returns an error
+      status does commit. If the failed view has written or used SQLite, your block raises `TransactionAborted`. Catch
+      it to send the view's own error response.
+    * The vote takes up to 3 KiB, or less if the other headers leave less of nginx's default buffer of 4 KiB. If it does
+      not fit, the callee votes no.
+    * A request with an invalid header gets status 403 before its handler runs. If the two sides have different secrets,
+      the caller gets `VoteMissing`.
+
     Args:
         paths: The endpoints that may join. An entry such as `"POST /shops/*/orders"` names one method and an exact
             route, in which `*` or `{name}` stands for one segment. An entry without a method allows every method and
             every path below it, so `["/"]` allows everything. Leave out `root_path` or `SCRIPT_NAME`, as in routes.
             Any other request with a transaction gets status 403 before its handler runs, and the transaction aborts
             with an error that shows the entry to add. Without this argument nothing joins, and the middleware logs a
-            warning. Pass `[]` if the service only begins transactions.
+            warning. Pass `[]` if the service only begins transactions. Entries are compared with the request's own path
+            and method, not with your router, so `"POST /orders/{id}"` also allows `/orders/purge`, and any method that
+            an override header selects. A route's trailing slash is significant, `GET` does not include `HEAD`, and a
+            path with a `.` or `..` segment never matches. A request must pass the list of every nested middleware.
 
     Raises:
         ConfigError: An argument is invalid. Where Starlette may be creating the middleware, which is in a running event
@@ -305,7 +341,9 @@ class WSGIMiddleware:
 
     Args:
         flask_g: The names in Flask's `g` that hooks need, such as `["tenant"]`. Do not list connections, which the
-            request closes. Without this argument, registering a hook while `g` holds data is refused.
+            request closes. Without this argument, registering a hook while `g` holds data is refused. ORM objects are
+            detached when the hook runs, so pass them to `session.merge()` first. For Flask-Login, merge
+            `current_user._get_current_object()`.
 
     Raises:
         ConfigError: An option is invalid, or a library cannot be patched. See docs/reference/patches.md.

@@ -1,5 +1,5 @@
 """
-Check the table "What a rollback undoes" in the reference against what the operations really do.
+Check the table "What a rollback undoes" in the guide against what the operations really do.
 
 The table is the only source of the expected results. Each operation is tried with both kinds of cluster object: alone,
 from two tasks (which use threads for a `Cluster`), and in a function that is retried.

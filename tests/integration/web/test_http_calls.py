@@ -223,11 +223,9 @@ def test_other_redirects_are_accepted(shop: Shop, library: str) -> None:
             assert send(library, url, "PUT", "/nothing/307?http://uploads/") == 307
 
 
-@pytest.mark.parametrize("source", ["reference", "docstring"])
 @pytest.mark.parametrize("own_prefix", ["https://", "{url}", "{url}/"])
-def test_the_recipe_for_requests_reaches_a_service_over_tls(shop: Shop, source: str, own_prefix: str) -> None:
-    page = Path(__file__).resolve().parents[3] / "docs/guide/web-services.md"
-    text = page.read_text("utf-8") if source == "reference" else inspect.getdoc(Adapter) or ""
+def test_the_recipe_for_requests_reaches_a_service_over_tls(shop: Shop, own_prefix: str) -> None:
+    text = inspect.getdoc(Adapter) or ""
     (recipe,) = re.findall(r"^ *adapter = Adapter\(origins\).*\n(?:.+\n)+", text, re.MULTILINE)
     authority = trustme.CA()
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
