@@ -9,6 +9,10 @@ end of the module create the adapter and its connections.
 What `OrmBranch` adds is giving the connection back to the ORM at the right time. The initiator keeps the connection
 until the commit has finished, as it would without coordlib. A callee must serve other requests while it waits for the
 decision. It therefore gives the connection back when it votes.
+
+An ORM cannot join MySQL or MariaDB at REPEATABLE READ, whose snapshot outlasts a provisional commit. The lookups that
+this affects cannot be recognised reliably from their text. coordlib does not reset the level, because that could
+silently weaken a request for SERIALIZABLE.
 """
 
 from __future__ import annotations

@@ -19,6 +19,13 @@ the driver's connection. `CHANGES` stands for all three. The adapters then call 
   another connection would be repeated whenever its batch is retried.
 
 The code of a request that has voted, such as a streamed body, is only refused writes. See `contrib.web.after_vote`.
+
+On PostgreSQL, a statement with an unknown function runs in read-only mode, so that the server judges it. MariaDB cannot
+switch modes inside a transaction, so there it is refused.
+
+An unregistered database counts as a replica if its server reports the same database name, and is a standby, read-only,
+or the primary itself. Each connection is asked once. Writable shards therefore stay readable, but another shard's
+replica may be refused too.
 """
 
 from __future__ import annotations

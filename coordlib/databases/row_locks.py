@@ -130,8 +130,39 @@ def locking_rows() -> AbstractContextManager[object]:
 
     Locked tables are an experimental feature: they may change in any minor release.
 
+    The block follows the context, so it reaches `asyncio.to_thread` and `sync_to_async`, but not a thread pool or a new
+    thread. In a request, locking ends when the response starts. The rest of this description applies to requests too.
+
+    A query locks the rows whose primary or unique key it compares with `=` or `IN`, in the order of the key, even in a
+    subquery or through a join's equality. An inherited model locks its parent's row first, if both are named and in the
+    same schema (in SQLAlchemy, name the child's class, not its `Table`). An `UPDATE` or `DELETE` by key that has a
+    subquery or a join locks its rows first, except in autocommit mode. These lock nothing:
+
+    * any other filter, such as a foreign key, a range, an expression or `= ANY(...)`;
+    * a row that is loaded along with another, as by `select_related`;
+    * a key that is applied to a subquery's result, as for SQLAlchemy's `aliased(Child)`;
+    * an inline key other than an unsigned integer, a boolean, or a string of letters, digits and `_.:@-`;
+    * a query with `SKIP LOCKED` or `NOWAIT`, beyond what it asks for itself.
+
+    A write after a read by key in autocommit mode, or from a replica, is refused. Django runs middleware, the rendering
+    of a `TemplateResponse` and `on_commit` hooks in that mode even with `ATOMIC_REQUESTS`, so load the row again with
+    `get()` in the `atomic()` block that writes it. This refusal misses older values that are written with `update()` or
+    `bulk_update()` after a second read, and can refuse harmless code, such as an insert after `exists()`. Making the
+    whole view atomic solves both. A distributed transaction cannot take over the lock of an earlier read, so begin it
+    first. Django's `TestCase` hides that refusal, whereas `TransactionTestCase` shows it.
+
+    A read waits until the timeout of its distributed transaction. Outside one, it waits for `innodb_lock_wait_timeout`,
+    or for PostgreSQL's `lock_timeout`, which is 20 seconds unless you have set it. coordlib's settings end with the
+    database transaction.
+
+    A SQLAlchemy session holds its locks until it commits, rolls back or closes. A second session of the same request
+    that needs one of those rows fails, on PostgreSQL after 3 seconds. In FastAPI, use `Depends(get_session,
+    scope="function")`, or the locks last until the background tasks have finished. Do not use a blocking session in an
+    `async def` handler, because the request that holds the row cannot run while it waits.
+
     Raises:
-        ConfigError: No tables are named, or a read in the block is not at READ COMMITTED.
+        ConfigError: No tables are named, or a read in the block is not at READ COMMITTED. At start-up, it is raised for
+            an unknown table, a table without a primary key, SQLite, or an engine at another isolation level.
         UsageError: The block writes after a read in autocommit mode. That write has not run.
     """
     if not LockedTables.exist:

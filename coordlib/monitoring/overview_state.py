@@ -3,6 +3,9 @@ The tables of the `overview` that show one shard's replicated state: its locks, 
 
 The status page and `coordlib status --watch` render whatever tables they are given. To show a new kind of state, add a
 method to `ShardReader` and list it in `ShardReader.tables`.
+
+If a shard has more than 10,000 locks, only the first 10,000 by name and the 1,000 with the most waiters are considered,
+whereas `coordlib locks list` shows them all.
 """
 
 from __future__ import annotations

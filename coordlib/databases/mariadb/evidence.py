@@ -2,6 +2,10 @@
 The evidence that a branch on MariaDB or MySQL stores in its id, the bqual, to show where it was prepared.
 
 The servers have no identifier that a primary shares with its replicas, so the marker table has one (see `markers`).
+
+The evidence is that random id and the `server_id`. A branch counts as finished only if the server is still writable
+afterwards (`MariaDB.on_primary`). Limiting the age of connections instead would leave a period in which commits are
+lost.
 """
 
 from __future__ import annotations

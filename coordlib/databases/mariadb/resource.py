@@ -78,6 +78,20 @@ class MariaDB(MariaDBBranchOwner):
         with cluster.transaction() as tx, tx.enlist(stock).cursor() as cursor:
             cursor.execute("UPDATE stock SET pieces = pieces - 1")
 
+    The rest of this description also applies to an ORM, and to `MySQL`.
+
+    A driver's connection can join at any isolation level, but an ORM cannot join at REPEATABLE READ. To keep that level
+    for other requests, give only the sessions that join `engine.execution_options(isolation_level="READ COMMITTED")`.
+    The server does not report a level that `SET TRANSACTION` without `SESSION` has chosen, so do not send that just
+    before a transaction begins.
+
+    The locks of a rejected `INSERT` can outlast an ORM's `rollback()` and cause deadlocks, so look a row up before you
+    insert it. Calling `RELEASE_LOCK` after a write aborts the transaction. mysqlclient does not work under gevent.
+
+    On MariaDB, a prepared branch has to keep its connection. A callee's connection therefore leaves its pool or thread
+    at the vote, and the rest of the request gets a new one without its state. No other process can finish the branch
+    until that connection closes, which takes about the transaction's timeout if its process hangs.
+
     Args:
         name: The name of the resource, which must be the same in every process that uses this database.
         connect: A function that returns a new connection, as an alternative to `parameters`. It may use PyMySQL or
@@ -88,7 +102,8 @@ class MariaDB(MariaDBBranchOwner):
         idle_max: The maximum number of idle connections to keep.
         has_markers: Whether prepared branches leave a row in the table `coordlib_tx`, which is created on first use if
             the user has the privilege. Without the table, the outcome of a prepared branch that has vanished is unknown
-            (HAZARD).
+            (HAZARD). The rows are removed after a week. Keep those whose `gtid` is `X'FF'`, which tell this database
+            and its replicas from unrelated ones.
         is_durable: Pass False to accept server settings that could lose prepared branches in a power failure.
         parameters: The arguments for `pymysql.connect`, including `database`. If PyMySQL is not installed, they go to
             mysqlclient. `connect_timeout` is 5 s by default, and also applies to `connect`.
@@ -474,6 +489,10 @@ class MySQL(MariaDB):
     It takes the same arguments as `MariaDB`, and both classes detect which server they are connected to. The user needs
     the privilege `XA_RECOVER_ADMIN`. If that is missing or a setting is unsafe, the first use raises `ConfigError` with
     the statement that fixes it.
+
+    The server refuses temporary tables in a transaction or a projection, with error 4091. It limits the time of
+    `SELECT` only, so coordlib kills the session at the transaction's timeout. A slow write keeps its rows until it
+    finishes if your process has died, has called `RELEASE_ALL_LOCKS()`, or has enlisted another user's connection.
     """
 
 

@@ -4,6 +4,9 @@ Finding out whether PostgreSQL's deferred triggers could run as the wrong tenant
 A *deferred trigger* is a constraint trigger that runs at the commit. The real commit runs it with the settings of that
 moment, which may select a different tenant from the one under which the rows were written. The adapters refuse that,
 unless the settings are variables that the trigger cannot read.
+
+A trigger can read a variable if its name occurs in the trigger's function, or in the functions, views and row-level
+policies that this leads to. Code that writes, or that computes a statement or a variable's name, can read any variable.
 """
 
 from __future__ import annotations

@@ -12,6 +12,21 @@ The status is proof only if the number still belongs to the same transaction, wh
 after a failover. With proof, `Finish.found` compares the outcome with the decision. Without it, the result is
 `Finish.UNVERIFIED` if a failover is the reason, and `Finish.HAZARD` otherwise. On an unrelated server, the branch has
 not vanished at all, so its commit fails and is left to a process that reaches the right one.
+
+A branch reads its number just before PREPARE, which makes the number durable. Reading it along with BEGIN would take
+the snapshot, fix the isolation level, and make every branch look as if it had written. A marker table, as on MariaDB,
+would need a table in every database and one more write in every branch. Without any evidence, we would have to either
+overlook branches that were rolled back by hand, or raise a false alarm for each crash during COMMIT PREPARED.
+
+A SQLAlchemy session reads the number with its provisional commit, which saves a query. A connection that has died
+silently since then looks like a lost PREPARE. That aborts the transaction too, but is reported as a hazard if the
+server has since given the number to another transaction, or refuses `pg_xact_status`.
+
+A promoted standby reuses the numbers that it had not received, so on a new timeline a commit is proved by its position
+in the WAL. The bqual has no room for that position, so only the process that prepared the branch knows it, and others
+leave an unproved branch to that process while its session is open. It is not enough that the primary had a synchronous
+standby, because another one may have been promoted, and an application's role must not read the timeline's history
+file.
 """
 
 from __future__ import annotations

@@ -8,6 +8,11 @@ A *hidden* setting is one that a stored function or a DO block may change. Postg
 variables, nor say whether a value is local, so we read the source of each function before it is called. A hidden local
 setting is then restored like any other. The adapters refuse a statement after the commit if its name is computed, or if
 it has changed and the code may also have set it for the session.
+
+Only the search path, the role, the time zone and custom variables are restored, so a hidden `work_mem` lasts until the
+end of the transaction. Reading the source costs a query for each level of calls, before a function's first call in a
+transaction, and a name without a schema stands for that name in every schema. If the code may make a setting, reading
+its value before and after costs up to three more queries for each block.
 """
 
 from __future__ import annotations

@@ -13,6 +13,9 @@ either finds the claims or sees the rows.
 
 Nothing is held while the application works, so transactions cannot block each other there, and the application's own
 advisory locks and savepoints are unaffected. All releases of coordlib must derive the same keys.
+
+Committing in two phases under every lock would rule out NOTIFY, temporary tables and the server's default settings. The
+next holder waits in a database transaction of its own, so as to take no snapshot.
 """
 
 from __future__ import annotations

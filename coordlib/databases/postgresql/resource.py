@@ -48,6 +48,38 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
         with cluster.transaction() as tx:
             tx.enlist(orders).execute("INSERT INTO orders VALUES ('o-1')")
 
+    The rest of this description also applies to an ORM on PostgreSQL.
+
+    A `COMMIT` or `ROLLBACK` in SQL, or on the driver's connection underneath an ORM, is detected only at the vote. It
+    has taken effect by then, so the block raises `HeuristicOutcome`, and a service's caller gets `TransactionAborted`.
+    If the block raises first, it is not detected at all. An error that the driver raises itself, as for a bad
+    parameter, does not abort the transaction if you catch it, so the earlier rows of an `executemany` may commit.
+
+    A branch that writes nothing finishes at its vote. A `NOTIFY` that is hidden in a stored function then goes out even
+    if the transaction aborts, and `FOR UPDATE` on a foreign table ends.
+
+    After `SET ROLE`, coordlib switches to that role to finish the branch. It cannot do so behind a pooler, so there,
+    switch back before the end of the block. If you rotate passwords by alternating between two users, let both act as
+    one role.
+
+    With an ORM, a session-level advisory lock that you release is kept until the branch has finished. The transaction
+    aborts instead if other participants have written, at REPEATABLE READ, if one statement both takes and releases the
+    lock, or if a lock is still held when a callee responds, or at the vote after another was released. It also aborts
+    if the lock is on a plain psycopg connection or an unregistered engine. Release such a lock at the level of
+    savepoints at which you took it, because rolling back a savepoint also frees a lock that was kept inside it.
+
+    If a prepared branch has vanished, these functions prove how it ended. Without proof, it is reported to the
+    operator:
+
+    * `pg_xact_status`, for any outcome;
+    * `pg_control_system`, after a restart, and to notice two servers with one resource name;
+    * `pg_current_wal_lsn`, `pg_current_wal_insert_lsn` and `pg_walfile_name`, for a commit after a restart. Without
+      them, every restart counts as a failover;
+    * `pg_last_wal_replay_lsn` and `pg_last_xact_replay_timestamp`, for a commit after a failover.
+
+    The server logs a refusal of these for each new connection. It may also log a harmless error for a second `COMMIT
+    PREPARED`, if a branch's own process takes more than 250 ms to finish it.
+
     Args:
         name: The name of the resource, which must be the same in every process that uses this database.
         conninfo: The connection string for `psycopg.connect`. It never appears in coordlib's errors or logs. Use the
@@ -64,7 +96,8 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
             with the same role, or else `enlist` raises `ConfigError`. `connect` is not called for these connections, so
             with it, give all of their parameters. See docs/operate/database-servers.md#pgbouncer.
         parameters: Further arguments for `psycopg.connect`. `connect_timeout` is 5 s by default, or 2 s for each of
-            several hosts. It also applies to `connect`.
+            several hosts. It also applies to `connect`. Unless you pass `prepare_threshold`, psycopg does not prepare
+            statements automatically on a connection that has taken part in a transaction behind a pooler.
     """
 
     @hides_credentials

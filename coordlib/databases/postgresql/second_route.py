@@ -12,6 +12,12 @@ The second route may lead to the wrong place, and behind a pooler that can chang
 
 A process that starts while the ordinary pool is full cannot compare the routes, but it must still recover the branch
 that has filled the pool. It can do so, because only the right primary has a prepared branch with that id.
+
+The option is a dict of changes to the connection parameters, so that credentials, TLS settings and listeners are
+inherited with every driver and ORM. A client cannot tell transaction mode from session mode, so no branch prepares
+behind any pooler without it. Keeping the server connection with `PREPARE; BEGIN` would not help, because COMMIT
+PREPARED cannot run in a transaction block, and recovery would still get no connection. Nor would `reserve_pool_size`,
+which the waiters take too, or `lock_timeout`, which makes healthy requests fail.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@ SQL that tells whether a PostgreSQL transaction has written.
 
 The server assigns a *transaction number* at the first write or row lock. Writing to a foreign table assigns none,
 although the write commits and rolls back with the transaction. Only the lock on that table reveals it.
+
+`pg_locks` lists the locks of all sessions, so it is read only if the branch has no number and the database has a
+foreign table. NOTIFY assigns no number either, so the branch looks for it in the text of its statements. In both cases
+the branch then takes a number and tries to prepare, which the server refuses.
 """
 
 from __future__ import annotations

@@ -13,6 +13,10 @@ next user or refuses. Each transaction has a `UsedSessions`, which cleans up its
 Invariant: a session changes hands only while it has no uncommitted work, so one user never commits or discards the work
 of another. Whenever a transaction's writes may differ from what the session has cached, its objects are *expired*,
 which makes SQLAlchemy load them again.
+
+A user that is refused cannot roll back or close the session either. Its error handling would discard the other user's
+work, whose `commit()` would then succeed with nothing to save. Objects are expired by the session's next user, because
+the outcome arrives on another thread, and sessions are not thread-safe.
 """
 
 from __future__ import annotations

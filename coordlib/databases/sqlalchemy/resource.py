@@ -86,6 +86,33 @@ class SQLAlchemy(EngineResource[Session]):
     The stable alternative is `Transaction.enlist`. It returns a new `Session` that is committed and closed at the end
     of the block, whose objects do not expire, and whose `rollback()` aborts the whole transaction.
 
+    All sessions of a transaction share one connection (see docs/guide/sqlalchemy.md), so these are refused:
+
+    * using a second session while the first has uncommitted changes, locks, a savepoint or settings of its own, or has
+      called a stored function. On MySQL and MariaDB, any unfamiliar function counts, and so does a raw cursor from
+      before the transaction;
+    * above READ COMMITTED, using a session again if another has committed changes since it began to read;
+    * a session that has changed objects, written, locked rows or opened a server-side cursor before the transaction.
+      Reads lock rows in `locked_tables`, and at SERIALIZABLE on MySQL and MariaDB;
+    * a second registered engine for a database that the first has written to, if their URLs show that;
+    * closing or rolling back a connection after a `transaction()` block of psycopg or asyncpg. Such a block is only a
+      savepoint, so use it inside `engine.begin()`;
+    * a stricter isolation level or another access mode after the first statement;
+    * autocommit mode, `twophase=True`, and `COMMIT` or `RESET ALL` in SQL;
+    * a statement after `commit()`, if a function has changed the search path or role for the session;
+    * with `NullPool`, another checkout after a `SET`, or for another tenant.
+
+    Table locks and `SET CONSTRAINTS` last until the end of the transaction, and the writes of deferred triggers happen
+    then. A write that is hidden in a view or an operator counts as a read, so commit it before you use another session
+    or leave the block. On MySQL and MariaDB, a deadlock always aborts the whole transaction.
+
+    If the transaction aborts, its sessions are rolled back. Roll back a session yourself before its next use if it
+    still has local settings or locks at the end. A test that opens a transaction cannot run in a fixture that keeps
+    everything uncommitted.
+
+    Even on an engine that is not registered, run a statement on an `AsyncConnection` before you use its
+    `driver_connection`, and give `psycopg2.sql` a cursor of the `dbapi_connection`.
+
     Args:
         name: The name of the resource, which must be the same in every process that uses this database.
         engine: An engine for PostgreSQL with psycopg or psycopg2, or for MySQL or MariaDB with PyMySQL or
@@ -167,6 +194,7 @@ class AsyncSQLAlchemy(EngineResource[NoReturn], AsyncResource[NoReturn, "AsyncSe
             await session.commit()
 
     For recovery, the resource opens additional connections with the engine's settings, each in a separate event loop.
+    An `async_creator` must therefore work in any loop.
 
     Args:
         engine: An engine for PostgreSQL with psycopg or asyncpg.
