@@ -53,8 +53,8 @@ def test_operation_metrics_have_stable_names(cluster: coordlib.Cluster, site: Si
 def test_every_name_of_an_operation_is_documented() -> None:
     page = Path(coordlib.__file__).parents[1].joinpath("docs/operate/monitoring.md").read_text()
     documented = {"transaction"}
-    for prefix, names in re.findall(r"^\| `(\w+\.)` \| ([^|]*)\|", page, re.MULTILINE):
-        documented |= {prefix + name for name in re.findall(r"`(\w+)`", names)}
+    for prefix, names in re.findall(r"^(\w+\.) +(.*)", page.partition("## Names of operations")[2], re.MULTILINE):
+        documented |= {prefix + name for name in names.split()}
     check_complete(required=get_args(OperationName), listed=documented, where="docs/operate/monitoring.md")
 
 
