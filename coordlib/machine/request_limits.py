@@ -7,7 +7,15 @@ long enough. `commands` therefore calls these checks before it decodes a request
 encoded CBOR, meaning its number of items and its longest list, and so cover every list at any depth.
 
 Unlike `Limits`, the limits here are not part of the state. They never apply to a command that is already in the log,
-because a leader of an earlier version may have accepted it. See docs/internals/formats-machine.md.
+because a leader of an earlier version may have accepted it.
+
+Nor are they part of each command's annotations, because those also decide how a logged command is applied, and could be
+forgotten in a new one.
+
+Three requests can still take longer than an election timeout, because refusing them would break a documented use: a
+transaction that fills its 4 MiB with events, one with 4,096 locks and 64 branches, and the merge of a key that
+concurrent writes have grown to 4 MiB in an eventual map. Such a request may depose a leader, but that member then waits
+longer for its successor (see `raft.patience`), so the elections stop.
 """
 
 from __future__ import annotations

@@ -23,7 +23,8 @@ The body has these items, in this order::
     recorded       [[node_id, disk_id], ...] of the initial members whose disks only became known later, from the log
     cut            the [term, index] of the log's last entry before a leader truncated the log, and the same afterwards,
                    so that the shorter log is not mistaken for lost data; [] if there is no such truncation
-    member_list    the encoded members; empty while they are still the initial ones and the settings name them all
+    member_list    CBOR [version, records, endpoints], as in the message `MemberList`; empty while the members are still
+                   the initial ones and the settings name them all
 """
 
 from __future__ import annotations

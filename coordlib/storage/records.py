@@ -3,9 +3,9 @@ Byte layout of the log: segments, batches and records. Pure functions over bytes
 
 segments.py writes the log with these functions, recovery.py checks it after a restart, and pages.py reads its entries.
 
-This is version 1 of the disk format. All integers are little-endian. docs/internals/formats-disk.md gives the reasons.
-The columns below are the offset, the field and its size in bytes. A crc32 that is "started with" a value uses that as
-its initial value. The disk id is the same in all files of one data directory.
+This is version 1 of the disk format. All integers are little-endian. docs/internals/formats-disk.md explains the kinds
+of record. The columns below are the offset, the field and its size in bytes. A crc32 that is "started with" a value
+uses that as its initial value. The disk id is the same in all files of one data directory.
 
 ::
 

@@ -17,6 +17,15 @@ transaction commits only if all of these hold:
    would not get the versions that it has assumed.
 3. No two parties have appended to a stream with the same `id=`.
 
+Sending the events with that reply needs no command or state of their own, and those of a duplicate execution never
+leave its process. The price is that the callee has to live until then, and that a service with events never commits in
+one phase. Storing them in the log before the vote would take another write while rows are locked, and a way to clean
+them up.
+
+A read that has missed a callee's events is found at the commit, because only then does the caller know the names of the
+callee's streams. A vote has room for a few dozen, so an earlier check would refuse harmless transactions once they
+grew.
+
 This module does no I/O.
 """
 

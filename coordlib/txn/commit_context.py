@@ -3,6 +3,16 @@ What the commit protocol in `commit` needs from the process in which it runs.
 
 The protocol does no I/O and has no clock, so it receives a `CommitContext`. Through that, it reads the time, counts and
 measures its phases, and passes `Unfinished` transactions to recovery.
+
+The counters appear in `stats()["transactions_here"]["counters"]`:
+
+* Outcomes, as reported to the application: `committed`, `aborted_<reason>`, `aborted_refused`, `rolled_back`,
+  `unknown`, `heuristic` and `interrupted`.
+* Kinds of commit: `one_phase`, `two_phase`, `state_only` (only replicated changes or guards) and `read_only`.
+* Log entries: `log_entries` for those that a caller has waited for, and `log_entries_lazy` for the others.
+* The number and total duration of each phase: `prepare_`, `decide_`, `apply_` or `rollback_`, with `rounds` or `ms`.
+* Failures, and the work of recovery: `votes_no`, `heuristics`, `resolved`, `left_to_recovery`, `recovered`, `swept`,
+  `retries`, `expired`, `unresolved` and `given_up`.
 """
 
 from __future__ import annotations
@@ -49,7 +59,7 @@ class CommitContext:
         finish_later: Queues unfinished work for recovery. Must neither block nor raise.
         forget: Queues the (gtid, bqual) pairs of finished branches, which are later reported to the cluster in a batch
             so that it can stop tracking them. Must neither block nor raise.
-        counters: The counters by name. They are listed in docs/internals/transaction-protocol.md.
+        counters: The counters by name. The module's docstring lists them.
         instruments: What measures the phases for metrics and traces.
     """
 

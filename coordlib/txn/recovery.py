@@ -15,6 +15,9 @@ its own: `api.transactions.agent` decides when each of the three runs.
 
 Invariant: a branch that the log has committed is never rolled back as a duplicate. A process that knows itself to be on
 an unrelated server leaves it pending. One that merely cannot find it leaves a record, in case the branch turns up.
+
+That record stays in the map `coordlib.swept` for a week, and the branch comes off the log's list, so its locks can pass
+on early. This also covers servers that were cloned from one image, whose transaction numbers look like proof.
 """
 
 from __future__ import annotations
@@ -67,7 +70,11 @@ PAUSE_SECONDS_MAX: Final = 5.0
 """The pause between those attempts grows from `PAUSE_SECONDS` to this length."""
 
 OWNER_SECONDS: Final = 0.25
-"""How long a search leaves a decided branch to the process that has prepared it, which is normally about to finish."""
+"""
+How long a search leaves a decided branch to the process that has prepared it, which is normally about to finish.
+
+The search would otherwise race every commit that it happens to see, and the loser's statement would fail.
+"""
 
 ATTEMPTS_MAX: Final = 24
 """

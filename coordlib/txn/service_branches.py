@@ -17,6 +17,13 @@ called a *database branch*. A branch goes through these states::
 A callee that joins a transaction for a single request, for example over HTTP, has a branch too. It receives no CALL,
 and votes at the end of the request. It only receives PREPARE if its caller has to fetch events.
 
+Each call and each phase has a sequence number. A repeated one gets the same reply without running again, and one that
+is out of order is refused. The caller can therefore repeat a PREPARE whose connection has broken.
+
+A branch that has been ACTIVE for a second checks once a second whether the sessions of its initiator and its direct
+caller are still open. If either has ended, the branch rolls back as soon as none of its calls is running. This needs no
+log entry, and is safe even if the caller is alive, because the branch has promised nothing and will vote NO.
+
 These terms are used below:
 
 * A branch's own *participants* are its database branches, and the services and callees that it has called.

@@ -12,6 +12,9 @@ matter when a branch is forgotten. Any other message to a forgotten branch is an
 Forgetting a branch after `KEEP_MS` refuses no valid call. A refused transaction began before the forgotten branch
 ended, so it is older than the longest timeout. The times in the gtids play no part in this, because an initiator's
 estimate of the time can be far ahead or behind. The age is measured here, and does not follow a jump of the clock.
+
+Only the limits on memory can refuse a valid call. Beyond `ENDED_MAX` branches, the oldest is forgotten early. Beyond as
+many sessions, the last gtid of the least recent one becomes the limit for all.
 """
 
 from __future__ import annotations

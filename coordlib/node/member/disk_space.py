@@ -8,6 +8,9 @@ The space beyond the reserve is *room* for events, which each member reports to 
 Room is not part of the replicated state, so members could disagree about whether an append fits. The leader therefore
 decides alone (`DiskSpace.admit`) before the append enters the log, and an append is never refused when it is applied.
 This module performs no I/O.
+
+The fullest disk stops appends for all members, because refusing them only when a quorum is full would stop the other
+members. A replicated limit in bytes would ignore other files, and no default fits all volumes.
 """
 
 from __future__ import annotations

@@ -12,6 +12,12 @@ serves no request that could observe one until its session reports or the grant 
 
 Neither part relies on a clock. A live holder commits its release and reports, and the session of a dead one expires.
 
+A keep-alive can be forwarded and delayed, so it counts as a report only if it names a log index of the leader's term.
+
+The price falls on a holder that died before it could report. Requests about its locks are answered with "in doubt"
+until its session expires, so the client repeats them, and extends their deadline once by that session's TTL. That is
+why a closing client waits for the commit of its releases.
+
 A sole member doubts too. It may run only as long as a short script, so a dead holder's session would never expire if
 every script found the lock busy and exited at once.
 """

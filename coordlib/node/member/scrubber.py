@@ -12,6 +12,11 @@ The member's main loop calls `Scrubber.tick`, which does two jobs in small steps
 * Repairing, one file at a time. An event is identical on every member, so any intact copy will do. A repair keeps the
   intact events of a file and fetches only the others, so two members can repair each other even if the same file is
   damaged on both.
+
+A member with damaged events still votes and leads, because its log is intact. Old events are mostly read when a member
+is replaced, which is the worst moment for another one to stop. A repair writes a new file, because repairing in place
+needs an intact index and writes to the bad sector again. A peer's file cannot be copied, because files differ in their
+boundaries and checksums.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ process on its own host watches it. When the operating system reports that the p
 leader to expire its sessions. This module performs no I/O.
 
 Invariant: only the exit of its process makes a session expire early. A closed connection or a lack of messages never
-does.
+does. A file lock would not be proof either, because a running program loses it if it closes all its descriptors.
 """
 
 from __future__ import annotations

@@ -5,9 +5,52 @@ The leader issues a `ReleaseTicket` with a grant. The client later sends that ti
 release, and continues once all of them have confirmed it (CURP, Park and Ousterhout, NSDI 2019). The lock still passes
 on only through the log.
 
+A lock and its release thus take three round trips and one sync, instead of four and two:
+
+1. With a grant that did not have to queue, the leader may send a ticket. It names the grant, the term, the version of
+   the member list, and the members.
+2. To release the lock, the client sends the usual command to the leader, and the ticket to all members. It resends the
+   command until it is committed.
+3. A follower keeps the ticket and confirms it, if it is in that term and has that version of the member list.
+4. The leader does the same if the command is in its log and it would issue the same ticket again. It then postpones the
+   write for up to 3 ms, so that the client's next command can share the sync.
+5. The caller continues when all members have confirmed, or when the command is committed.
+
 Invariant: a member keeps a copy that it has confirmed until it has applied the release or the end of the session. As a
 new leader, it serves no request until it has applied the release of every copy whose grant is still held. A
 restart loses the copies, which `doubts` makes up for.
+
+This is safe for three reasons:
+
+* The early answer is true. Every member was in the ticket's term after the release began, so there was no later leader,
+  and the leader's state was current. This needs no clock. In that state the grant was held, and no entry ahead of the
+  release takes it away. The release is its session's oldest unanswered command, which no limit refuses.
+* Nothing that begins after the block sees the grant. On the same leader, a command follows the release in the log, and
+  a query that covers the lock waits until the release is applied. Any later leader confirmed its copy in an earlier
+  term, so the invariant applies. A member that joins later gets its vote from an entry that follows the release.
+* A copy releases nothing else. It is used only if the same session holds the same acquisition with the same token, and
+  tokens never repeat. It is not a command, so it cannot get around a client key's role.
+
+A release waits for its commit in these cases:
+
+* The lock has waiters, a delay or a pin, or a limit on acquisitions is close.
+* The cluster has one voter, a member is down, the membership is changing, a member or the client runs 0.7.0, or the
+  cluster uses `reads="quorum"` or the log in etcd.
+* The leader has more than eight unapplied commands, or over a third of the recent ones overlapped others. Such commands
+  already share messages and syncs, so copies would only cost CPU time.
+* The client has other commands in flight, or is not connected to exactly the ticket's members. If the confirmations are
+  slower than a commit, it also stops using tickets for a time that doubles up to ten seconds.
+
+These alternatives are not used:
+
+* If only the leader answered early, under its lease, and was then cut off, the lock would look held until the holder
+  resent its release.
+* With copies on a majority, as in CURP, a new leader would have to collect them from the others before it could serve.
+* If a new leader waited until every session had answered or expired, as in Chubby, every lock would stall for
+  `session_ttl` after any failover in which a client has died.
+* Without tickets, busy locks and busy clusters would get copies that are of no use.
+* If the client did not wait at all, a block whose lock was broken would end normally. Callers that accept this can use
+  `release(wait=False)`.
 """
 
 from __future__ import annotations

@@ -2,6 +2,19 @@
 Make this Linux process look like a process on macOS or Windows. This cannot be undone.
 
 Python imports this module at startup, because `__main__.py` has put its directory on PYTHONPATH.
+
+It is not loaded in isolated mode (`python -I`). Under the imitation of macOS:
+
+* `sys.platform` is "darwin", so `multiprocessing` spawns its workers by default.
+* /proc, /dev/shm, `prctl`, `epoll`, pidfds and programs such as `setsid` are missing.
+* psutil lacks the calls that need Linux or root, and `os.fsync` fails, because it would not be durable.
+* $TMPDIR is a long path through a symbolic link, and the soft limit on open files is 256.
+* Python's sockets refuse paths over 103 bytes, abstract names, and IPv4 loopback addresses other than 127.0.0.1.
+
+The kernel, the tools and the builds of libzmq, SQLite, psutil and the drivers are still those of Linux. So the
+imitation does not show the cost of F_FULLFSYNC, the smaller socket buffers and listen queues, case-insensitive file
+names, the options of BSD commands, the paths of Homebrew and Postgres.app, or whether tests may fork while threads are
+running.
 """
 
 from __future__ import annotations
