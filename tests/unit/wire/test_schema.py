@@ -195,8 +195,8 @@ def test_every_message_has_a_number_and_an_example_here() -> None:
 
 def test_message_numbers_and_fields_match_the_documented_format() -> None:
     page = (Path(__file__).parents[3] / "docs/internals/formats.md").read_text()
-    lines = re.findall(r"^\| (\d+) \| (\w+) \| (.*?) \| .* \|$", page, re.MULTILINE)
-    table = {name: (int(number), fields.split(": [[")[0]) for number, name, fields in lines}
+    lines = re.findall(r"^\| (\d+) \| (\w+) \| (.*) \|$", page, re.MULTILINE)
+    table = {name: (int(number), fields) for number, name, fields in lines}
     for cls, number in KINDS.items():
         assert table[cls.__name__] == (number, ", ".join(cls._fields))
 
