@@ -14,8 +14,6 @@ Members are *ranked* by these criteria, the most important first:
 4. If the cluster is split into shards, each shard prefers the members in a different order, so that the leaders are
    spread evenly (see `succession`).
 
-A member of priority 0 also waits two more election timeouts before it campaigns.
-
 A stall counts here only if it lasts at least the minimum election timeout. The node thread writes the log, applies it,
 and sends heartbeats, so during a long stall, the other members elect a new leader anyway. After repeated shorter ones,
 the leader declares itself unfit and hands over. If the others stall too, a change of leader would only add an outage,
