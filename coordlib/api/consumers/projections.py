@@ -161,7 +161,27 @@ class Projection(_ProjectionBase, ThreadRunner):
 
     In a rolling deployment, a worker leaves the work to one that has additional handlers. If the view has already
     skipped events of such a type, the projection stops and reports that in `error`, until the view is rebuilt or the
-    projection is started with `accept_dropped=True`.
+    projection is started with `accept_dropped=True`. Remove that argument afterwards, or it accepts the next gap too.
+    If each of two releases has a handler that the other lacks, the worker that started last does the work.
+
+    It also stops if events after its position are dropped, or if the view has events that were lost in a restore. After
+    a restore, build a new view, or empty its tables and delete its row from `coordlib_projections`.
+
+    Events are applied in batches of up to 1,000, or 100 with a map, which shrink after a failure or a timeout. A hung
+    handler keeps the projection's lock. A frozen process blocks its successor until the timeout, or with SQLite until
+    it exits.
+
+    If the view is in a database:
+
+    * With SQLAlchemy, pass `engine.raw_connection` as `into`.
+    * A handler cannot commit or roll back, nor run a statement that commits implicitly in MariaDB, such as `CREATE
+      VIEW`. Except in SQLite, a failed statement fails the batch, unless it ran in a savepoint.
+    * A handler can read through a registered ORM, but does not see the batch's changes there. Writing through it is
+      refused, as is calling a stored routine of MySQL or MariaDB, unless you use `coordlib.independent()`.
+    * Other writes are not checked, and are repeated whenever the batch is: those to maps and streams, on unregistered
+      connections or a driver's own connection, in `on_live`, and in threads that lack the handler's context.
+
+    If the view is a map and the handlers write through an ORM, `wait` can return just before the rows are visible.
     """
 
     def position(self) -> int:
@@ -178,6 +198,9 @@ class Projection(_ProjectionBase, ThreadRunner):
 
         For example, to read your own write, pass the position of an aggregate that you have just changed.
 
+        During an outage, the call can overrun `timeout` by up to `request_timeout`, and raises instead of returning
+        False.
+
         Args:
             timeout: The maximum time to wait, in seconds, or None to wait indefinitely.
 
@@ -185,6 +208,7 @@ class Projection(_ProjectionBase, ThreadRunner):
             True if the view has reached the position, or False if the timeout expired.
 
         Raises:
+            NoQuorum, Overloaded: The timeout has expired, and the cluster has not answered.
             RevisionCompacted: The position was lost in a restore.
         """
         return self._node.run(self._wait_gen(position, timeout), "projections.wait", self.name)

@@ -52,13 +52,17 @@ __all__ = [
     "key_range",
 ]
 
-DEPTH_MAX: Final = 12
+DEPTH_MAX: Final = 12  # levels of lists, tuples and dicts, including the outermost
 KEY_SIZE_BYTES_MAX: Final = 4096
 VALUE_SIZE_BYTES_MAX: Final = 1024 * 1024
 
 
 class Codec(NamedTuple):
-    """A pair of functions that convert a map's values to and from bytes. Equal values must produce equal bytes."""
+    """
+    A pair of functions that convert a map's values to and from bytes. Equal values must produce equal bytes.
+
+    coordlib does not check that decoding gives back the original value.
+    """
 
     encode: Callable[[Any], bytes]
     decode: Callable[[bytes], Any]

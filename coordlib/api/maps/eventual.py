@@ -409,7 +409,9 @@ class EventualMap(_EventualMapBase[K, V]):
 
     Reads and writes use this process's copy and do not wait for other processes. The copies converge whenever the
     processes can reach each other. `resolve=` determines the outcome of concurrent writes to the same key (see
-    docs/guide/maps.md). Values are lists with "keep-all" and "set", and integers with "counter".
+    docs/guide/maps.md). Values are lists with "keep-all" and "set", and integers with "counter". With "max"
+    and "min", numbers sort before strings. A set compares its elements as stored, so `1` and `1.0` differ. With
+    last-writer-wins, a write always wins over those that its process has seen. A map's strategy is permanent.
 
     A write becomes durable shortly after it returns, when it reaches a member's disk (or etcd, if the log is stored
     there). Call `flush` to wait for that. `close()` waits until one member has the write, but for at most a second if
@@ -419,6 +421,29 @@ class EventualMap(_EventualMapBase[K, V]):
     have arrived, a read waits, and raises `NoQuorum` if no member has sent any for `request_timeout`. The first write
     waits too, but continues after a second of silence. Writes that depend on the stored value count as reads:
     `setdefault`, `pop`, `popitem`, `clear`, `discard`, and a deletion unless the strategy is last-writer-wins.
+
+    A large map may take up to a minute to load, or `request_timeout` if that is longer. Any member will do, unless it
+    is new or has lost its disk and has not reached a majority yet. The new copy can lack the latest writes without a
+    warning, and a write cannot preserve the unknown fields of a value that has not arrived.
+
+    Eventual maps have these limits:
+
+    * A key can be 4 KiB long, and its state 256 KiB. Every change sends the whole state, so limit a set to a few
+      hundred elements. Except with last-writer-wins, the state grows with each start of a cluster object that writes to
+      the key, by 31 bytes for a counter. Deleting the key frees that space only after three days.
+    * All eventual maps together can hold 256 MiB, and twice that including remembered deletions. Each key and each
+      deletion takes about 300 bytes extra. Each process checks this independently, so concurrent writes can exceed it.
+    * A cluster object can use 4,096 eventual maps in its lifetime, so do not create one for each user. It notices that
+      a name is used at two levels only for the first 10,000 names of each.
+    * Deletions are remembered for three days, or longer if clocks are wrong. A process that was cut off for longer
+      reloads everything, and loses its older writes that reached only a minority. Start such a member while an
+      up-to-date one is reachable, because deleted values can return if it forms a majority with empty members.
+    * Once deletions take 16 MiB, expired keys are forgotten at once, so prefer a `ttl` to deleting very many keys. An
+      older write that arrives afterwards is then treated as new. The deletion of a missing key is then forgotten after
+      an hour, or at once if deletions take 128 MiB.
+
+    A process exchanges changes with one member, preferably on its own host. It switches to another without losing
+    writes if that member is silent for 2 to 4 seconds or cut off for 5, and switches back 10 seconds after it recovers.
     """
 
     def flush(self, *, timeout: float | None = -1) -> None:
@@ -430,11 +455,14 @@ class EventualMap(_EventualMapBase[K, V]):
         Flush before you call `close()`, which drops any writes that it cannot deliver. If you restart the cluster
         object afterwards, `flush()` succeeds even though those writes have been lost.
 
+        A member without a `data_dir`, such as that of `local()`, keeps the writes only in memory.
+
         Args:
             timeout: The maximum time to wait, in seconds. None waits indefinitely, and -1 uses the request timeout.
 
         Raises:
             CommitTimeout: The writes are not durable yet. They are not lost unless the cluster object is closed.
+            StartError: The cluster object could not start. The writes are sent after its next start.
         """
         self._node.run(self._flush_gen(timeout), "eventual.wait", self.name)
 

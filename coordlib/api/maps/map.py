@@ -79,10 +79,8 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
 
     Keys are str, bytes or int. Values can be None, bool, int, float, str, bytes, list, tuple, dict, datetime, date,
     Decimal or UUID, unless the map has a `value_type` or a codec. Reads return copies, so you must write a value back
-    after modifying it. `UsageError` is raised if an encoded key exceeds 4 KiB or an encoded value exceeds 1 MiB.
-
-    If the `value_type` contains classes, each write first reads the stored value. The write preserves fields that exist
-    only in another version of the class, or raises ValueUnreadable. See docs/guide/maps.md.
+    after modifying it. `UsageError` is raised if an encoded key exceeds 4 KiB, or if a value exceeds 1 MiB or
+    is nested more than 12 levels deep. A dict comes back with its keys sorted by length.
 
     `m["hits"] += 1` is a read followed by a write, so an update can be lost if two processes run it concurrently. Use
     `m.add("hits")` to count, and `compare_and_set` or a transaction for other changes that depend on the old value.
@@ -94,6 +92,32 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
 
     Inside a transaction on the same cluster object (see `Cluster.transaction`), all reads use one revision and writes
     are deferred until the commit. Methods that normally return the revision of their change return 0 instead.
+
+    With a `value_type`, fields can also hold enums, sets, `timedelta`, `time`, and dicts with int, UUID or date keys.
+    The same rules apply to events:
+
+    * Every field is stored, including those with `init=False` and the unset fields of a pydantic model.
+    * An `OrderedDict` keeps its order, but comes back as a dict unless a pydantic model declares it.
+    * A constraint such as `PositiveInt` is checked only by a pydantic class or msgspec struct that declares it.
+    * A datetime keeps its `ZoneInfo`, and gets one in place of a named zone of dateutil or pendulum. Of other zones,
+      only the UTC offset is kept, and a time in the hour in which the clocks change may be refused.
+    * A `time` can have a fixed offset, but no `ZoneInfo`. Like a `timedelta`, it cannot share a union with `str`.
+    * A field of a generic base class also takes scalars that do not fit the type argument.
+    * Type checkers need to support PEP 747 to infer a `value_type` that is not a class, such as `int | None`.
+
+    If the `value_type` contains classes, each write first reads the stored value, in order to preserve fields that
+    exist only in another version of the class. In a transaction, that read can cause a conflict. There are some limits:
+
+    * Unknown fields are lost if you store the object under another key or in another field, or if a plain `put`
+      overwrites a concurrent write. Modifying an item of a list or a set that has unknown fields raises
+      `ValueUnreadable`.
+    * A field that you remove from the class stays stored, until you rewrite the values without a `value_type`.
+    * A pydantic field is stored under its name, and read from an alias only if that name is missing. An
+      `alias_generator` is not applied to a TypedDict or an ordinary dataclass.
+    * A pydantic model with `extra="allow"` has no unknown fields, so writing a new object erases the extra ones.
+    * The old version may mistake a class that you add to a union for another, unless each has a `Literal` field.
+    * Reading a value that does not fit the class raises `ValueUnreadable`, and a watch's callback skips it with a
+      logged error. To overwrite it, delete it first, or write a value that has all of its fields and items.
     """
 
     # -- reading
@@ -230,6 +254,10 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
             copy = rates.snapshot()  # may already include the first changes
             for change in rates.watch(since=since):
                 ...
+
+        With asyncio, `async with` waits for the cluster as this method does, but `watch()` alone does not. Such a watch
+        sees every later write through the same cluster object, and other writes from the moment the cluster answers. If
+        that takes more than a second, a callback receives every key first.
 
         Args:
             prefix: Watch only the keys that start with this prefix, such as "user/".

@@ -90,6 +90,8 @@ class Change(NamedTuple, Generic[K, V]):
 
     All changes made by one command or transaction have the same revision. `time` is the cluster's time in UTC. It can
     move backwards, so use `revision` to order changes.
+
+    ABSENT is false in a condition, so use `is` to tell it from a stored None or 0.
     """
 
     revision: Revision
@@ -598,6 +600,10 @@ class Watch(WatchBase[K, V], FeedIterator[Change[K, V]]):
     enclosing lock or election. The wait has no limit, but logs a warning after 10 seconds, and Ctrl-C interrupts it.
     `close()` never waits. Nor does a `with` block in a coroutine, which must not block its event loop. Entering such a
     block under a lock or an election therefore raises FlavourError.
+
+    A watch switches to another member if its own is silent, cut off or behind. A burst of writes that is larger than
+    the whole history makes even an up-to-date watch fall behind. A watch with a callback keeps its keys in memory, so
+    that it can report removals after a reload.
     """
 
     needs_loop = False
@@ -668,6 +674,8 @@ class AsyncWatch(WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
     With `on_change=`, `async with` waits as `Map.watch` does. Without `async with`, such a watch reports every current
     key first if the reply takes more than a second, and only logs that `since` is beyond the history. Leaving the block
     waits for a running callback, even if the task is cancelled, and never cancels the callback.
+
+    A callback starts with the context of the code that called `watch()`, until the watch resumes after a restart.
     """
 
     needs_loop = True

@@ -91,6 +91,24 @@ class Aggregate:
       are applied. You do not need to when you add an upcaster, or change the names, types or defaults of fields at any
       depth. Without it, the first load replays all events, and uses a snapshot only if some are gone or unreadable.
 
+    Subclasses do not inherit `schema`. A class without it writes its snapshots as schema 1, so begin with 2 if you have
+    ever corrected an event method. A state that would not be restored exactly, such as an int in a float field, a
+    `defaultdict` or a list that two fields share, gets no snapshot, and a warning gives the reason.
+
+    Fields and arguments can have any type that is valid as a map's `value_type`. An event method cannot record another
+    event, so give a parent and its child one `edit` each, in one transaction.
+
+    Event methods can be inherited from a base class or a mixin, which needs `@dataclass` if it has fields. If `Order`
+    inherits `cancelled` from `Document`, the event is stored as "Document.cancelled":
+
+    * In `types` or `handlers`, `Document.cancelled` selects it in every stream, and `Order.cancelled` in the streams of
+      `Order` and its imported subclasses. If both match, the nearest class wins. Deploy a new subclass to the workers
+      first, because they skip an unknown category with a warning.
+    * An override needs its own decorator, can call `super().cancelled()`, and is a new type. To keep the old type,
+      declare it with `@coordlib.event("Document.cancelled")` and the same upcasters.
+    * A subclass of an event class is also a new type. If two aggregates have a method for one event class, either
+      method selects the events of both.
+
     Attributes:
         id: The name of the aggregate's stream, without the category. It is a str even if you passed an int or a UUID.
         version: The version of the stream, or 0 if it has no events yet or has been deleted.

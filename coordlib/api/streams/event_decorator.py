@@ -55,6 +55,11 @@ def event(target: Any = None, /, *, upcasters: Sequence[Upcaster] = (), formerly
     time the aggregate is loaded, so it must only assign to the aggregate and must not depend on anything else. If the
     method's only argument is an instance of a declared event class, that instance is the event.
 
+    Two classes share a name on purpose if both declare it, and a class can always be redefined. coordlib only logs a
+    warning if just one declares the name, if a subclass has the name of its base, if both have it in `formerly`, if
+    unrelated aggregates declare it for their methods, or if both are used only within one stream, category or
+    aggregate.
+
     Args:
         name: The stored name of the type, passed by position, as in `@coordlib.event("Deposited")`. It defaults to the
             name of the class or, for a method, a name such as "Account.deposited". Set it before you rename the method

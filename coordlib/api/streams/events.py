@@ -93,6 +93,8 @@ class Event:
         The event's position among the events of all streams.
 
         In a sharded cluster, the position can exceed 64 bits. See docs/operate/shards.md.
+
+        Positions have no gaps, except that they jump after a restore.
         """
         return self._recorded.position
 

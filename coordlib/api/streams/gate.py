@@ -14,6 +14,11 @@ Invariant: an event is delivered only after the cluster has stopped listing its 
 The gate asks the leader of the event's shard, because that shard recorded the decision and the event in one step. A
 transaction that is missing from its list has therefore finished, and cannot merely be undecided. The gate ignores the
 branches of the pseudo-resource `LISTENERS`, which only notify a called application of the outcome, and have no rows.
+
+The state machine does not hold events back itself, because its snapshots would need the position of each pending
+transaction, whereas a gtid in the event survives snapshots and backups unaided. The wait has no timeout, because both
+delivering the event and skipping it would be wrong. Direct reads do not wait, because a stream's events must agree with
+its version, or the next append would conflict.
 """
 
 from __future__ import annotations

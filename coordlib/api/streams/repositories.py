@@ -352,6 +352,9 @@ class Aggregates(_AggregatesBase[A]):
         After a conflict, the aggregate is reloaded and `change` is called again, up to `retries` times. `change` should
         therefore have no other side effects.
 
+        A dozen simultaneous updates can use up the default retries. Update such a busy aggregate in a
+        `Cluster.transactional` function, whose retries take turns.
+
         Raises:
             UsageError: `retries` is negative or not an integer, or the events do not give the state, as in `edit`.
                 Nothing was changed.

@@ -134,8 +134,8 @@ class Stream(_StreamBase):
         """
         Atomically append an event or a list of events, and return the version and position of the last one.
 
-        An append can contain up to 4,096 events of at most 1 MiB each, and at most 4 MiB in total. Anything larger
-        raises `UsageError`.
+        An append can contain up to 4,096 events of at most 1 MiB each, and at most 4 MiB in total. An event and its
+        metadata can each be nested 12 levels deep. Anything larger or deeper raises `UsageError`.
 
         Inside a transaction, the returned position is 0 because it is not known until the commit. The version is also 0
         unless you pass `expected`.
@@ -201,6 +201,9 @@ class Stream(_StreamBase):
 
         New backups omit the events' data and metadata. The members' disks keep them until `Admin.keep_events` drops
         the events.
+
+        A subscription may still deliver events that it has already fetched, or if its member is slightly behind.
+        Projections keep whatever they have stored.
 
         Raises:
             VersionConflict: The stream is not at the expected version. Nothing was changed.

@@ -7,6 +7,10 @@ imports or unpickles anything, so a host cannot choose the code that runs in its
 as a `ServiceError`.
 
 Source: the `throws` clause of Apache Thrift.
+
+Both sides declare the exceptions. The host decides which may leave it with their data, and the caller decides which
+classes may be instantiated, so a bare class name is enough to match them. Matching against whichever classes are loaded
+would make the result depend on the caller's imports.
 """
 
 from __future__ import annotations
@@ -54,6 +58,8 @@ def raises(*classes: type[Exception]) -> Callable[[F], F]:
     not a value that a map can store, the exception arrives as a `ServiceError` that says so.
 
     A declared exception aborts the caller's transaction like any other, even if the caller catches it.
+
+    Special fields of built-in exceptions, such as `OSError.filename`, are not sent.
 
     Raises:
         UsageError: A class cannot be declared, or two have the same name. coordlib's own errors cannot be declared,

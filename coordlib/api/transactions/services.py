@@ -61,6 +61,26 @@ class Service(_ServiceBase):
 
     A call that is cancelled or interrupted is dropped if it has not been sent yet. Otherwise, it may still run.
 
+    Arguments and results can be nested 12 levels deep, but arguments only 10 if the call does not use the method's
+    annotations. Dicts keep their order, and the unset fields of a pydantic model stay unset, unless the model is in a
+    set.
+
+    The host refuses an argument that does not fit its annotation, with a `ServiceError` whose `type_name` is
+    "UsageError". Validators in an annotation never change the argument, those that take a `ValidationInfo` are not run,
+    and a field that has its class's default is not checked. An unknown field is ignored if it is None or empty and the
+    caller's class has no other default, or if it is False or zero and that is the caller's default. A pydantic model
+    with `extra="allow"` accepts any field.
+
+    In a transaction, a resent call still runs only once, and concurrent calls to one service run one at a time. The
+    method reads the committed state of maps and counters, and those reads are not checked at the commit. If the caller
+    dies, the service rolls back about a second after the caller's session ends, once its running method has returned.
+    The method can register `on_commit` and `on_abort` hooks, which run in the host in order, but not `before_commit`.
+
+    Callers notice a new host within a second. Each host runs 16 new calls at a time and queues the rest, except those
+    of transactions that have already used a database or a service. If no process hosts the service, a call waits for up
+    to half of its remaining time, so a reload causes no failures. If a host loses power, the calls that are routed to
+    it wait for up to 8 seconds. Calls are relayed by a member, which waits up to 11 seconds for them when it stops.
+
     Raises:
         ServiceError: The operation raised an exception. The traceback is in the host's log. An exception that is
             declared with `coordlib.raises` arrives as its own class instead, unless the operation is called only by

@@ -211,7 +211,7 @@ def test_the_tables_of_a_set_are_stored_in_the_order_of_their_stamps() -> None:
 
 
 def test_a_counter_grows_by_31_bytes_for_each_process_that_adds_to_it() -> None:
-    """docs/guide/maps.md quotes the figure of 31 bytes."""
+    """The docstring of `EventualMap` quotes the figure of 31 bytes."""
     counter, state = CounterStrategy(), b""
     for process in range(20):
         state = counter.add(state, 1, Stamp(2**56 + process, 2**62 + process))
