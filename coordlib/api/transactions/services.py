@@ -81,6 +81,9 @@ class Service(_ServiceBase):
     to half of its remaining time, so a reload causes no failures. If a host loses power, the calls that are routed to
     it wait for up to 8 seconds. Calls are relayed by a member, which waits up to 11 seconds for them when it stops.
 
+    Only public methods are operations. Properties, nested classes and functions that are merely stored in an attribute
+    are not.
+
     Raises:
         ServiceError: The operation raised an exception. The traceback is in the host's log. An exception that is
             declared with `coordlib.raises` arrives as its own class instead, unless the operation is called only by
