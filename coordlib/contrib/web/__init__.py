@@ -140,8 +140,8 @@ class ASGIMiddleware:
 
     A task that the handler has started cannot use coordlib once the response has started. `BaseHTTPMiddleware` and
     `@app.middleware("http")` run a streamed body in such a task. If that body needs coordlib, put such a middleware
-    outside this one, where it must not produce responses or commit sessions. FastAPI's handler for status 500 is always
-    outside, so a joined request gets a plain 500 response instead.
+    outside this one, where it must not produce responses or commit sessions. With `add_middleware`, FastAPI's handler
+    for status 500 is outside too, so a joined request gets a plain 500 response instead.
 
     The application's lifespan fails to start if a library cannot be patched (see docs/reference/patches.md). When the
     server stops, the lifespan ends only after the joined transactions have their outcomes.
