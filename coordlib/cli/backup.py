@@ -21,7 +21,12 @@ __all__ = ["add_arguments", "run"]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.epilog = ENVIRONMENT_HELP
+    parser.epilog = (
+        "An existing FILE is replaced once the new backup is complete. If it is a backup of another cluster, cannot be "
+        "read or has a newer format, it is kept, the backup is saved as FILE.<cluster id>, and the command fails. A "
+        "file that the shell opens has no such protection. A backup to a pipe fails if the leader changes or the "
+        f"reader stalls for 30 seconds, and a pipeline in sh hides that failure. {ENVIRONMENT_HELP}"
+    )
     parser.add_argument("file", metavar="FILE", help="a file, a pipe, or - for standard output")
     add_connection_options(parser)
 

@@ -49,7 +49,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     client = action(
         "client", "print a client key, which replaces the secret but has fewer rights", connection_options=False
     )
-    client.epilog = ENVIRONMENT_HELP
+    client.epilog = (
+        "The key is derived from the newest secret. Each member checks the expiry against its own clock, about once a "
+        "second. A member logs a refused operation as wire.permission-denied, at most once a minute for each key. A "
+        f"read-only client has no session, and so does not count towards the limit on sessions. {ENVIRONMENT_HELP}"
+    )
     client.add_argument("key_name", metavar="NAME", help="identifies the key in errors and logs")
     client.add_argument(
         "--read-only", action="store_true", help="allow the key to read and watch, but not to make changes"

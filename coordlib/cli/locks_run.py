@@ -15,6 +15,7 @@ import argparse
 import errno
 import os
 import signal
+import textwrap
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
@@ -52,16 +53,33 @@ POLL_SECONDS: Final = 0.02
 NOTICE_SECONDS: Final = 10.0
 """How long to wait before naming the lock's holder. Brief waits stay quiet, because cron mails any output."""
 
+_HELP_PARAGRAPHS: Final = (
+    "The command receives the fencing token in COORDLIB_LOCK_TOKEN. The exit status is that of the command, or 0 if "
+    "it was skipped, 123 if the lock was lost, 124 after --timeout, 125 after any other coordlib error, and 126 or "
+    "127 if the command could not be started. If a signal kills the command, the status is 128 plus its number.",
+    "SIGINT, SIGQUIT and SIGTERM are forwarded to the command and its descendants, and the lock is held until they "
+    "have exited. SIGHUP, SIGUSR1 and SIGUSR2 go only to the command. A signal to the whole process group reaches it "
+    "twice. Ctrl-Z for longer than the session TTL loses the lock. If this process is killed, a guardian process, "
+    "which is the command's parent, kills the command and its descendants before the lock passes on. It cannot kill "
+    "those of another user, and they survive if the guardian is killed too. Descendants are reached only on Linux.",
+    "If this host's member is not running, it is started, except in client mode or with --endpoints. The wait for a "
+    "quorum then lasts for COORDLIB_START_TIMEOUT, which defaults to one day. With --skip or --timeout, which cron "
+    "jobs should use, the default is 10 seconds or that timeout, whichever is longer. A client waits 10 seconds, so "
+    "raise the setting on clients that boot together with the members.",
+    "After a cold start, the member is kept until the other users of this lock have had their turn and it has been "
+    "free for 3 seconds, or until the other members have a quorum without it, or until SIGTERM. Absent members get 10 "
+    "seconds to arrive. While the lock is in use, at most one member leaves every 12 seconds. To make the restarts of "
+    "a long-running command independent of all this, run `coordlib serve` beside it, and always do so with the log in "
+    "etcd.",
+    ENVIRONMENT_HELP,
+)
+
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(run=run)
     parser.usage = "coordlib locks run [OPTIONS] NAME -- COMMAND [ARGUMENT ...]"
-    parser.epilog = (
-        "The command receives the fencing token in COORDLIB_LOCK_TOKEN. The exit status is that of the "
-        "command, or 0 if it was skipped, 123 if the lock was lost, 124 after --timeout, 125 after any "
-        "other coordlib error, and 126 or 127 if the command could not be started. If this host's member is not "
-        f"running, it is started, and kept for as long as other users of the lock depend on it. {ENVIRONMENT_HELP}"
-    )
+    parser.formatter_class = argparse.RawDescriptionHelpFormatter  # keeps the paragraphs apart
+    parser.epilog = "\n\n".join(textwrap.fill(text, 78, break_on_hyphens=False) for text in _HELP_PARAGRAPHS)
     parser.add_argument("lock", metavar="NAME", help="the name of the lock")
     parser.add_argument(
         "--timeout",

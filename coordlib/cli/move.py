@@ -43,7 +43,11 @@ __all__ = ["add_arguments", "run"]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.epilog = ENVIRONMENT_HELP
+    parser.epilog = (
+        "With --to, a member with the newest log copies the data once a majority of the directories are closed, so "
+        "the source and the target can never both run. A cluster cannot move to etcd if it has shards, or if its "
+        f"events exceed etcd_events_limit. {ENVIRONMENT_HELP}"
+    )
     way = parser.add_mutually_exclusive_group(required=True)
     way.add_argument("--to", metavar="etcd://...", help="run this on each member; it retires the directory permanently")
     way.add_argument(

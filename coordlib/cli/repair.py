@@ -35,7 +35,10 @@ __all__ = ["add_arguments", "run"]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.epilog = ENVIRONMENT_HELP
+    parser.epilog = (
+        "The repair is refused if the cluster has a leader, if enough members answer for a quorum, or if a running "
+        f"survivor has a newer log. If it is interrupted, run it again. {ENVIRONMENT_HELP}"
+    )
     parser.add_argument(
         "--majority-is-lost", action="store_true", help="perform the repair instead of only showing its consequences"
     )

@@ -37,7 +37,13 @@ __all__ = ["add_arguments", "run"]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.epilog = ENVIRONMENT_HELP
+    parser.epilog = (
+        "Without --original-is-stopped, this only checks and describes the backup, and exits with 2. With it, the "
+        "command first looks for the original cluster, which can take --timeout for each shard, and refuses if it "
+        "finds a leader. The new member can have any name. A clock that is earlier than the backup is refused, unless "
+        "--not-before gives the time from which to continue. A backup from a pipe is verified in a temporary copy, "
+        f"on the volume of the data directory or else in TMPDIR. {ENVIRONMENT_HELP}"
+    )
     parser.add_argument("file", metavar="FILE", help="a file, a pipe, or - for standard input")
     add_restore_options(parser, NOT_BEFORE_HELP)
     add_member_options(parser)

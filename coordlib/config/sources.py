@@ -9,6 +9,8 @@ process that only connects to members, they call `load_client` and then `make_cl
 
 Two settings are shorthands, which are expanded after the sources have been merged. `secret_file` becomes `secret`, and
 `local_dir` becomes all the settings of a single-member cluster for development.
+
+A client takes its addresses from the first source that sets any of `endpoints`, `members` and `log`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """
 Simulated Kubernetes pods. Each pod has its own network namespace and volume, and runs its program as PID 1.
 
-A hosts file stands in for the cluster's DNS. The settings come from the StatefulSet in docs/operate/deployment.md,
+A hosts file stands in for the cluster's DNS. The settings come from examples/kubernetes/embedded/statefulset.yaml,
 unless a test passes its own to `Pods.run_container`.
 """
 
@@ -46,7 +46,7 @@ class Pods(ExitStack):
     pod names.
 
     Args:
-        names: The pods, if they are not those of the guide's StatefulSet.
+        names: The pods, if they are not those of the StatefulSet `shop`.
         service: The name of the headless Service, which is part of each pod's host name.
     """
 
@@ -56,8 +56,8 @@ class Pods(ExitStack):
         self._service = service
         self.network = NamespaceNetwork(workspace.tag, names, ["client", "outside"])
         asyncio.run(self.network.open())
-        guide = (ROOT / "docs/operate/deployment.md").read_text(encoding="utf-8")
-        self.settings = dict(re.findall(r'\{name: COORDLIB_(\w+), value: "?([^"}]+)', guide))
+        manifest = (ROOT / "examples/kubernetes/embedded/statefulset.yaml").read_text(encoding="utf-8")
+        self.settings = dict(re.findall(r'\{name: COORDLIB_(\w+), value: "?([^"}]+)', manifest))
         self.settings |= {"SECRET_FILE": "secret", "HTTP_TOKEN": TOKEN}
         (self.directory / "secret").write_text(SECRET)
         self.running: dict[str, subprocess.Popen[str]] = {}

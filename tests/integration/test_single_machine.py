@@ -1,4 +1,4 @@
-"""Tests of the procedures in `docs/operate/deployment.md`, with real processes."""
+"""Tests of running one host and growing to three (see `docs/operate/maintenance.md`), with real processes."""
 
 from __future__ import annotations
 

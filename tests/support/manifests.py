@@ -1,9 +1,10 @@
-"""The Kubernetes manifests of the examples and the documentation."""
+"""The Kubernetes manifests of the examples."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 import yaml
@@ -13,14 +14,8 @@ from tests.support.programs import ROOT
 EXAMPLES = ROOT / "examples/kubernetes"
 
 
-def example_objects() -> list[dict[str, Any]]:
-    return [each for path in sorted(EXAMPLES.glob("*.yaml")) for each in yaml.safe_load_all(path.read_text("utf-8"))]
-
-
-def documented_objects() -> list[dict[str, Any]]:
-    pages = [path.read_text("utf-8") for path in sorted((ROOT / "docs").rglob("*.md"))]
-    blocks = [block for page in pages for block in re.findall(r"^```yaml\n(.*?)^```", page, re.M | re.S)]
-    return [each for block in blocks if "apiVersion:" in block for each in yaml.safe_load_all(block)]
+def example_objects(directory: Path = EXAMPLES) -> list[dict[str, Any]]:
+    return [each for path in sorted(directory.glob("*.yaml")) for each in yaml.safe_load_all(path.read_text("utf-8"))]
 
 
 class Workload:

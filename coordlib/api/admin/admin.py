@@ -79,8 +79,9 @@ class Admin:
 
         The setting is replicated: it applies to every member, and survives restarts and restores. At the limit, the map
         with the largest history loses its oldest changes. A larger history lets watches fall further behind and keeps
-        old revisions readable for longer, but each member needs about five times its size in memory. See also
-        `Map.keep_history`.
+        old revisions readable for longer, but each member needs about twice its size in memory. With many maps, a member
+        also keeps up to the same amount again of the changes that other maps have pushed out, for about five minutes or
+        until it restarts. See also `Map.keep_history`.
 
         Args:
             size_bytes: From 4 MiB to 1 GiB. Each change takes up the size of its key and its previous value, plus 280
@@ -101,7 +102,9 @@ class Admin:
         The backup includes every write that completed before this call, and the leader's copy of the eventual maps. An
         existing file is replaced only once the new one is complete and durable. The file is not encrypted, but only its
         owner can read it. Each shard is captured at a different moment, and the returned revision is that of shard 0.
-        The data and metadata of deleted events are overwritten with zeros.
+
+        The data and metadata of deleted events are overwritten with zeros. Their stream's name and their type, id, date
+        and size remain, as do any copies, such as a projection's view or the error text of a parked event.
 
         Raises:
             NoQuorum: No leader responded.
@@ -117,7 +120,8 @@ class Admin:
         Set the retention policy for the events of all streams. By default all events are kept.
 
         Older events are dropped when new ones are appended, or when a disk is nearly full. Streams keep their version
-        numbers, and a reader that needs a dropped event gets `RevisionCompacted`.
+        numbers, and a reader that needs a dropped event gets `RevisionCompacted`. Disk space is freed in whole files of
+        4 to 64 MiB, once all of a file's events have been dropped.
 
         Args:
             count: The number of most recent events to keep.

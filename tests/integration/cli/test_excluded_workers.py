@@ -1,14 +1,17 @@
 """
 Repair a cluster whose members have diverged through the fault in 0.4.0, which made ids repeat after `exclude()`.
 
-The tests follow the procedure that is documented at commit 0f71af22, and the first two functions are its scripts.
+The tests follow the procedure in docs/operate/maintenance.md, and run its scripts.
 """
 
 from __future__ import annotations
 
+import io
+import re
+import sys
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
-from datetime import UTC, datetime
+from contextlib import contextmanager, redirect_stdout
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -17,44 +20,26 @@ import pytest
 
 from coordlib import Cluster
 from coordlib.api.base import ask_gen
-from coordlib.cbor import decode
 from coordlib.errors import ConditionFailed
 from coordlib.ids import DEFAULT, inspect
 from coordlib.machine.id_workers import GeneratorState, WorkerRecord
 from coordlib.machine.ids import IdWindows
-from coordlib.machine.machine import Machine
 from coordlib.node.member.continuation import Continuation
-from coordlib.node.process.restore import load_directory, open_directory
-from coordlib.storage.backups import read_backup
-from coordlib.wire.messages import Piece, RequestKind
+from coordlib.wire.messages import RequestKind
 from tests.support.command_line import CommandLine, Members, start_members
 from tests.support.harnesses.machine import LAYOUT
-from tests.support.programs import until
+from tests.support.programs import ROOT, until
 
 NAMES = ["a", "b", "c"]
+PAGE = (ROOT / "docs/operate/maintenance.md").read_text("utf-8")
+LIST_EXCLUSIONS, NEWEST_ID_TIME = re.findall(r"^python - [^\n]*<<'END'\n(.*?)^END$", PAGE, re.M | re.S)
 
 
-def affected_generators(backup: Path) -> list[str]:
-    """Return the names of the generators in `backup` that have excluded workers."""
-    machine = Machine()
-    sink = machine.begin_restore()
-    shards = 0
-    for kind, *fields in map(decode, read_backup(str(backup))):
-        if kind == Piece.HEADER:
-            shards += 1
-        elif kind == Piece.STATE and shards == 1:  # ids are on the first shard
-            sink.feed(*fields)
-    sink.finish()
-    exclusions = machine.kind(IdWindows).exclusions
-    return [name.decode() for name, (_, workers) in exclusions.items() if workers]
-
-
-def newest_id_time(directory: Path, member: str) -> str:
-    """Return the time of the newest id that a stopped member knows it has allowed."""
-    with closing(open_directory(str(directory), "shop", member)) as storage:
-        machine = load_directory(storage, storage.open())
-    time_ms = machine.date_ms + machine.kind(IdWindows).lead_ms()
-    return datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="milliseconds")
+def run_script(script: str, *arguments: object) -> str:
+    """Run a script of the page, and return its output. It runs in this process, so that `fault_of_0_4_0` applies."""
+    with patch.object(sys, "argv", ["-", *map(str, arguments)]), redirect_stdout(io.StringIO()) as output:
+        exec(script, {"__name__": "__main__"})
+    return output.getvalue().strip()
 
 
 @contextmanager
@@ -124,9 +109,9 @@ def test_a_cluster_that_has_excluded_no_worker_is_not_affected(tmp_path: Path) -
         cluster.admin.backup(tmp_path / "before")
         cluster.ids("invoices").exclude(workers=[1])
         cluster.admin.backup(tmp_path / "after")
-    assert affected_generators(tmp_path / "before") == []
-    assert affected_generators(tmp_path / "after") == ["invoices"]
-    assert newest_id_time(tmp_path / "a/shard-0-of-2", "a")
+    assert run_script(LIST_EXCLUSIONS, tmp_path / "before") == "not affected"
+    assert run_script(LIST_EXCLUSIONS, tmp_path / "after") == "affected: ['invoices']"
+    assert datetime.fromisoformat(run_script(NEWEST_ID_TIME, tmp_path / "a/shard-0-of-2", "shop", "a"))
 
 
 @pytest.mark.slow
@@ -139,8 +124,8 @@ def test_no_id_of_a_diverged_cluster_repeats_after_the_procedure(cli: CommandLin
             old.clusters["a"].admin.backup(backup)
         finally:
             old.discard()
-        assert affected_generators(backup) == ["invoices"]
-        member_times = [newest_id_time(old.directory / name, name) for name in NAMES]
+        assert run_script(LIST_EXCLUSIONS, backup) == "affected: ['invoices']"
+        member_times = [run_script(NEWEST_ID_TIME, old.directory / name, "shop", name) for name in NAMES]
 
     def mint_after_restore(directory: str, options: str) -> int:
         new = Members(["a"], tmp_path / directory)
