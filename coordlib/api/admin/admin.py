@@ -79,9 +79,9 @@ class Admin:
 
         The setting is replicated: it applies to every member, and survives restarts and restores. At the limit, the map
         with the largest history loses its oldest changes. A larger history lets watches fall further behind and keeps
-        old revisions readable for longer, but each member needs about twice its size in memory. With many maps, a member
-        also keeps up to the same amount again of the changes that other maps have pushed out, for about five minutes or
-        until it restarts. See also `Map.keep_history`.
+        old revisions readable for longer, but each member needs about twice its size in memory. With many maps, a
+        member also keeps up to another `size_bytes` of the changes that other maps have pushed out, for about five
+        minutes or until it restarts. See also `Map.keep_history`.
 
         Args:
             size_bytes: From 4 MiB to 1 GiB. Each change takes up the size of its key and its previous value, plus 280
