@@ -15,7 +15,9 @@ import os
 import re
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack, closing
 from functools import partial
 from pathlib import Path
@@ -42,9 +44,33 @@ PAGES = {path: path.read_text("utf-8") for path in (ROOT / "README.md", *sorted(
 BLOCK = re.compile(r"^ *(?:```py(?:thon)?\b[^\n]*|<!-- test)\n(.*?)^ *(?:```|-->)$", re.M | re.S)
 ASYNCIO_LABEL = "With asyncio:\n\n"
 FILE_NAME = re.compile(r"# ([\w/]+\.py)\b")
-OTHER_SYSTEM = re.compile(r"# With (Redis|etcd|Dask|Ray|joblib)\b")
+OTHER_SYSTEM = re.compile(r"# With (Redis|etcd|Dask)\b")
 SERVICE_GUIDES = {ROOT / f"docs/guide/{name}.md" for name in ("django", "fastapi", "sqlalchemy")}
 STARTS_A_SERVER = re.compile(r'fixture\("(conninfo|etcd_url|\w+_server)"\)|PostgreSQLServer\(')
+
+# The guide to ids shows Dask, and says that these libraries work in the same way.
+ID_TASKS = {
+    "Ray": """
+import ray
+from shop.ids import new_ids
+
+@ray.remote
+def load(rows):
+    return dict(zip(new_ids(len(rows)), rows))
+
+ray.init()
+print(ray.get([load.remote(["apple", "pear"]) for _ in range(4)]))
+""",
+    "joblib": """
+from joblib import Parallel, delayed
+from shop.ids import new_ids
+
+def load(rows):
+    return dict(zip(new_ids(len(rows)), rows))
+
+print(Parallel(n_jobs=2)(delayed(load)(["apple", "pear"]) for _ in range(4)))
+""",
+}
 
 
 @pytest.fixture
@@ -120,6 +146,54 @@ def _import_as(path: Path, source: str) -> None:
     importlib.import_module(".".join(path.with_suffix("").parts))
 
 
+def _block(guide: str, text: str) -> str:
+    """Return the only code block of a guide that contains `text`."""
+    (source,) = (block for block in BLOCK.findall(PAGES[ROOT / f"docs/guide/{guide}.md"]) if text in block)
+    return str(source)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("project")
+def test_the_sweeper_in_the_locks_guide_releases_its_lock_on_sigterm() -> None:
+    command = [sys.executable, "-c", _block("locks", "# sweeper.py")]
+    with coordlib.Cluster.from_env() as cluster, subprocess.Popen(command) as worker:
+        try:
+            cluster.map("sweeps").wait_for("count", timeout=60)
+        finally:
+            worker.terminate()
+        assert worker.wait() == 0
+        assert not cluster.lock("sweeper").locked()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("project")
+def test_the_exporter_in_the_locks_guide_stops_when_its_cluster_object_closes() -> None:
+    page: dict[str, Any] = {}
+    exec(_block("locks", "def export_until_stopped"), page)
+    finished = threading.Event()
+
+    def keep_changing(other: coordlib.Cluster) -> None:
+        while not finished.wait(0.05):
+            other.map("exports").add("march")
+
+    with coordlib.Cluster.from_env() as cluster, coordlib.Cluster.from_env() as other, ThreadPoolExecutor(1) as writer:
+        writer.submit(keep_changing, other)
+        try:
+            page["export_until_stopped"](cluster, lambda change: cluster.close(wait=False))
+        finally:
+            finished.set()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("project")
+def test_the_cron_job_in_the_locks_guide_runs_only_once() -> None:
+    wrapper = [sys.executable, "-m", "coordlib", "locks", "run", "report", "--skip", "--"]
+    once = [sys.executable, "-c", _block("locks", "# once.py"), "report", "1800"]
+    with coordlib.Cluster.from_env():
+        assert [subprocess.check_output([*wrapper, "echo", "ran"]) for _ in range(2)] == [b"ran\n", b"ran\n"]
+        assert [subprocess.check_output([*wrapper, *once, "echo", "ran"]) for _ in range(2)] == [b"ran\n", b""]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("system", ["Redis", "etcd"])
 def test_the_redis_and_etcd_examples_in_the_migration_guide_run(system: str, request: pytest.FixtureRequest) -> None:
@@ -134,10 +208,9 @@ def test_the_redis_and_etcd_examples_in_the_migration_guide_run(system: str, req
 def test_the_tasks_in_the_ids_guide_mint_distinct_ids(library: str) -> None:
     if importlib.util.find_spec(library.lower()) is None:
         pytest.skip(f"{library} is not installed: `make test-all` installs it if it supports this Python")
-    blocks = {block.partition("\n")[0]: block for block in BLOCK.findall(PAGES[ROOT / "docs/guide/ids.md"])}
     Path("shop").mkdir()
-    Path("shop/ids.py").write_text(blocks["# shop/ids.py"], "utf-8")
-    Path("main.py").write_text(blocks[f"# With {library}"], "utf-8")
+    Path("shop/ids.py").write_text(_block("ids", "# shop/ids.py"), "utf-8")
+    Path("main.py").write_text(ID_TASKS.get(library) or _block("ids", "# With Dask"), "utf-8")
     # Ray keeps Unix sockets in its directory, which therefore needs a short path.
     with coordlib.Cluster.from_env(), TemporaryDirectory(dir="/tmp") as scratch:
         environment = {**os.environ, "TMPDIR": scratch, "RAY_TMPDIR": scratch, "RAY_USAGE_STATS_ENABLED": "0"}

@@ -10,9 +10,13 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+import psycopg
 import pytest
+from psycopg.conninfo import conninfo_to_dict
 
+from coordlib.testing.databases import PostgreSQLServer, postgresql_binaries
 from coordlib.testing.ports import free_port
+from tests.support.database_servers import running
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/start/tutorial.md").read_text("utf-8")
@@ -23,6 +27,13 @@ sales() { grep -cs "customer of $1" sales.log || true; }
 watch() { for shop; do before=$(sales $shop); until (($(sales $shop) + 0 > before + 0)); do sleep 0.1; done; done; }
 """
 WAITS = {"start c\n": "watch a b c\n", "a.pid)\n": "watch b c\n", "start a\n": "watch a\n"}
+
+FAILING_ORDER = """
+until (: < /dev/tcp/127.0.0.1/{port}) 2> /dev/null; do sleep 0.1; done
+sed 's/raise_for_status()/&; raise RuntimeError("on purpose")/' orders.py > failing.py
+python failing.py 2>&1 | grep 'RuntimeError: on purpose'
+"""
+WAIT_FOR_CHARGE = "until psql billing -c 'TABLE charges' | grep 250; do sleep 0.1; done\n"
 
 
 def blocks(language: str, steps: str) -> list[str]:
@@ -65,8 +76,32 @@ def test_the_shops_survive_a_kill(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_ids_the_transaction_and_their_tests_work(tmp_path: Path) -> None:
-    steps = PAGE[PAGE.index("## 6.") : PAGE.index("## Next")]
+def test_the_ids_and_the_tests_work(tmp_path: Path) -> None:
+    (tmp_path / "tickets.py").write_text(blocks("python", PAGE)[0])
+    steps = PAGE[PAGE.index("## 6.") : PAGE.index("## 7.")] + PAGE[PAGE.index("## 8.") : PAGE.index("## Next")]
     script = "".join(blocks("sh", steps)).replace("pip install pytest\n", "")
     output = follow(steps, script, tmp_path)
-    assert output.startswith("".join(blocks("text", steps))) and " 3 passed " in output, output
+    assert output.startswith("".join(blocks("text", steps))) and " 2 passed " in output, output
+
+
+@pytest.mark.slow
+def test_the_two_services_commit_or_abort_together(tmp_path: Path) -> None:
+    port = free_port()
+    steps = PAGE[PAGE.index("## 7.") : PAGE.index("## 8.")].replace("8001", str(port))
+    (script,) = blocks("sh", steps)
+    script = re.sub(r"pip install .*\n", "", script)
+    # Wait for Flask, place an order that raises after its call, and then follow the page.
+    assert script.count("python orders.py") == script.count("kill $!") == 1
+    script = script.replace("python orders.py", FAILING_ORDER.format(port=port) + "python orders.py")
+    script = script.replace("kill $!", WAIT_FOR_CHARGE + "kill $!")
+    with running(PostgreSQLServer) as server:
+        settings = conninfo_to_dict(server.dsn())
+        variables = " ".join(
+            f"PG{name.upper()}={settings[name]}" for name in ("host", "port", "user") if name in settings
+        )
+        exports = f"export {variables} PATH=$PATH:{postgresql_binaries()} COORDLIB_LOCAL_DIR=.coordlib\n"
+        follow(steps, exports + script, tmp_path)
+        with psycopg.connect(server.dsn("sales")) as sales, psycopg.connect(server.dsn("billing")) as billing:
+            ((order, customer),) = sales.execute("TABLE orders").fetchall()
+            assert customer == "ada"
+            assert billing.execute("TABLE charges").fetchall() == [(order, 250)]

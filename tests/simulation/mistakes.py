@@ -1,7 +1,7 @@
 """
 Six small applications, each with one classic mistake, which the settings in the testing guide must find.
 
-`make simulate-mistakes` prints the table in docs/guide/testing-your-application.md, and checks that the corrected
+`make simulate-mistakes` prints the table in docs/reference/performance.md, and checks that the corrected
 applications pass. The applications know nothing about the faults, and the checks use only what a user could see.
 """
 

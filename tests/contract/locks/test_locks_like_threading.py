@@ -1,7 +1,7 @@
 """
 Run CPython's own tests of locks, semaphores and conditions against coordlib's locks.
 
-docs/guide/locks.md lists the differences in behaviour.
+The docstring of `Lock` lists the differences in behaviour.
 """
 
 from __future__ import annotations
