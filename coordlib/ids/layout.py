@@ -228,7 +228,7 @@ TWITTER: Final = Layout(
 """
 Twitter's layout: 41 bits of milliseconds since 2010-11-04, 5 of data centre, 5 of worker and 12 of sequence number.
 
-Source: twitter-archive/snowflake, IdWorker.
+It lasts until 2080. Source: twitter-archive/snowflake, IdWorker.
 """
 
 DISCORD: Final = Layout(

@@ -168,6 +168,11 @@ class Ids(_IdsBase):
     its quorum, minting continues until the window expires. The window is 10 seconds long at first, and grows to
     `window` seconds after a few minutes of use. If it expires while the generator is idle, the next call waits for a
     new window, usually with a different worker number.
+
+    Each name gets its own worker number until an eighth of the layout's are in use. From then on, the names of a
+    process share the numbers that it already has, and with them the layout's rate. A process that finds no free number
+    gets one that only other names use, and moves to a free one when it can. Until then, those names can mint the same
+    id. One name never repeats an id. A forked child obtains its own worker number.
     """
 
     def __init__(self, node: Node, name: str, layout: Layout, window_ms: int, leases: HeldLeases) -> None:
@@ -247,9 +252,12 @@ class Ids(_IdsBase):
         layout. Further calls can only exclude more, so it is safe to repeat one. See docs/guide/ids.md.
 
         Args:
-            up_to: The highest existing id, or None if there is none. All new ids will be greater.
+            up_to: The highest existing id, or None if there is none. All new ids will be greater. If it is ahead of the
+                clock, ids from different processes are not ordered by time until the clock has caught up.
             workers: The worker numbers of a generator that is still running, including any data centre bits. Its
-                layout must have the worker number in the same bits as this one.
+                layout must have the worker number in the same bits as this one. For Twitter's layout, a number is
+                `32 * datacenter + worker`, and for Discord's `32 * worker + process`. For Instagram's it is the shard,
+                and for Sonyflake's the machine id.
 
         Raises:
             UsageError: An argument is invalid, no worker would be left, or the timestamp of `up_to` in this layout is

@@ -82,7 +82,7 @@ class Grant:
 
     Its methods only read the local clock and never wait for the cluster. Any thread may call them. Because a process
     can be paused right after a check, protect your writes with `guard=grant`, or send `token` to a store that rejects
-    older tokens.
+    older tokens. `guard=None` raises `UsageError`, because None is the result of an `acquire` that failed.
 
     Attributes:
         name: The name of the lock.
@@ -201,6 +201,13 @@ def cancel_task(grant: Grant) -> None:
     The task is interrupted at its next `await`, and its `async with` block raises `LockLost` instead of
     `CancelledError`, unless the task has another cancellation that it has not withdrawn with `Task.uncancel`. A task
     that has released the lock in the meantime is not cancelled.
+
+    Do not `yield` inside the block, because the generator's consumer would get the `CancelledError`. With an `RLock`,
+    the innermost block raises `LockLost`: let it propagate, or the outer blocks continue without the lock.
+
+    If this function is both `on_suspended` and `on_lost`, the second cancellation can interrupt the clean-up that the
+    first one began. If an anyio timeout expires while the block is being stopped, you may get `LockLost` instead of
+    `TimeoutError`.
     """
     if isinstance(grant, Grant):
         grant._acquisition.cancel_holders()

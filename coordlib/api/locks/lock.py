@@ -370,6 +370,26 @@ class Lock(LockBase):
     Entering a `with` block raises `LockTimeout` or `LockCancelled` where `acquire` would return None. Leaving it raises
     `LockLost` if the lock was lost, or the `UsageError` of `release` if writes under it are still uncommitted, unless
     the block is already raising another exception.
+
+    Ctrl-C, an exception from a signal handler and a task's cancellation all release the lock or withdraw the request.
+    During an outage, that release can take up to `request_timeout`. As with `threading.Lock`, a signal handler that
+    raises in the few instructions at either edge of a `with` block leaves the lock held. If your program continues
+    after such exceptions, as after Celery's soft time limit, use `Cluster.locked` or a `ttl`, and avoid `RLock`.
+
+    To hand a lock over to another thread or task, acquire it through a new lock object and pass that object along.
+    `asyncio.shield` runs its argument in another task, which counts as a hand-over, so use `acquire(timeout=...)`
+    instead with a shared lock object, an `RLock` or `cancel_task`.
+
+    In a generator, including a FastAPI dependency, create the lock object where you enter it. A shared object cannot
+    tell which generator's block is ending, so a `LockLost` may reach the wrong one, or one may release another's
+    permit. The garbage collector may finalise a generator on coordlib's own threads. There, releasing, resigning,
+    leaving a group, rolling back and `close()` finish in the background, and other calls raise `UsageError`.
+
+    These are the other differences from the locks of `threading` and `asyncio`:
+
+    * `acquire` returns a grant or None, and `repr()` does not say whether the lock is held.
+    * A forked child cannot reset a lock, because its parent still holds it.
+    * A `threading.Condition` works over an `RLock`, but notifies only the threads of its own process.
     """
 
     def __enter__(self) -> Grant:
@@ -399,7 +419,8 @@ class Lock(LockBase):
         Args:
             blocking: Whether to wait if the lock is held.
             timeout: The number of seconds to wait for other holders, or None for no limit. The default is the timeout
-                of the lock object. In addition, each reply of the cluster may take up to `request_timeout`.
+                of the lock object. In addition, each reply of the cluster may take up to `request_timeout`. After a
+                restart of the leader, a reply about a dead holder's lock can take up to `session_ttl` longer.
 
         Raises:
             NoQuorum: The cluster was unreachable until the timeout. Nothing was requested.
@@ -407,11 +428,14 @@ class Lock(LockBase):
                 automatically.
             SessionExpired: The session expired, and either the timeout is over or the caller lost another lock with it.
             StaleGrant: The lock was broken as soon as it was granted.
+            QuotaExceeded: The lock has 10,000 waiters, this process holds or waits for 4,096 locks, or the cluster has
+                200,000. Near that number, garbage collection can pause a member for long enough to cause an election.
             TransactionAborted: The enclosing transaction timed out or has a conflict. See `Cluster.lock`.
             UsageError: There is no timeout, and the wait could never end: an enclosing block holds the lock, or a task
                 of the event loop that this call would block holds it or is ahead in the queue. The same goes for a
                 nested permit of a semaphore, if a writer is waiting for the enclosing one. A holder that has a `ttl`,
-                or that another thread or task may release, does not count.
+                or that another thread or task may release, does not count. Pass a timeout if you mean to leave the
+                enclosing block from elsewhere, as through an `AsyncExitStack`.
             FlavourError: The result was awaited, which only an `AsyncCluster` allows. The lock was released again.
         """
         try:
@@ -465,7 +489,8 @@ class Lock(LockBase):
         Args:
             timeout: The number of seconds to wait for the holders, or None for no limit.
             force: Pass the lock on without waiting. A holder may then still believe that it has the lock, so only
-                tokens and guards protect the data.
+                tokens and guards protect the data. You need this if the holder's event loop hung before it could take
+                the grant.
 
         Raises:
             CommitTimeout: A holder did not confirm in time. The lock stays broken, and will pass on later.

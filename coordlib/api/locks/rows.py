@@ -13,6 +13,17 @@ of coordlib's transactions are not watched, because that transaction keeps its l
 Keeping the lock until the commit instead would stall a server whose threads all wait for that lock, because the holder
 needs one of them in order to commit. That would show only under load, whereas a refusal shows at the first request.
 The exception is a lock that outlasts a web response. See `coordlib.integrations.starlette.dependencies`.
+
+The guide to locks lists the main limits of the rule. These are the finer points:
+
+* A lock from `acquire()` that was lost stops only the transactions that had used it before the loss, because it may
+  have been left to expire on purpose.
+* PostgreSQL also has a snapshot at SERIALIZABLE, and any query takes it. If a transaction began before the lock and
+  reads under it, we ask the server for its isolation level, in one round trip. A transaction that was open before its
+  ORM was patched is assumed to have a snapshot.
+* A session that has joined a connection's transaction looks like a test. If that transaction commits after the release,
+  the commit raises the error.
+* Under pytest, an application with `dependency_overrides` does not keep a lock for a commit after its dependencies.
 """
 
 from __future__ import annotations

@@ -299,7 +299,12 @@ class Election(_ElectionBase[Lock]):
         return self._node.run(self._leader_gen(), "elections.leader", self.name)
 
     def watch(self) -> Observer[Leader | None]:
-        """Return an iterator that yields the current leader, and then every change of the leader or its payload."""
+        """
+        Return an iterator that yields the current leader, and then the changes of the leader or its payload.
+
+        A slow loop may skip some leaders, but always receives the latest. It may receive None between two leaders, and
+        sees a change slightly later than `leader` does.
+        """
         return Observer(self._node, self._prefix, _leader_of)
 
 

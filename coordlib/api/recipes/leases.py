@@ -52,7 +52,8 @@ class LeaseGrant(NamedTuple):
 
     Attributes:
         key: A string of 24 ASCII characters. Any process that has it can extend or release the lease.
-        token: The fencing token, which is greater than that of every earlier acquisition of this lease.
+        token: The fencing token, which is greater than that of every earlier acquisition of this lease. It is not
+            comparable with the tokens of a lock.
     """
 
     key: str
@@ -191,6 +192,11 @@ class Lease(_LeaseBase):
     expires. A lease and a lock with the same name do not exclude each other. Its methods take effect immediately, even
     inside a transaction, and a rollback does not undo them. A function that may be retried therefore cannot `acquire`.
 
+    Keep the lease whenever a task's message will run again, as after Celery's `retry()`, because the message carries
+    the same key. If a broker may deliver a message twice and the copies must not overlap, also take a lock in the task.
+    `coordlib maps list coordlib.lease` lists the leases, and `coordlib maps delete coordlib.lease NAME` releases one by
+    force.
+
     Every method may raise `NoQuorum`, after which nothing has changed. The methods that write may also raise
     `CommitTimeout` or `LeadershipLost`, after which the change may or may not have happened.
     """
@@ -229,7 +235,7 @@ class Lease(_LeaseBase):
 
     def release(self, key: str) -> None:
         """
-        Release the lease, so that it can be acquired again.
+        Release the lease, so that it can be acquired again. If an outage makes this fail, call it again.
 
         Raises:
             StaleGrant: `key` does not hold the lease, because it has expired or was already released. Nothing was

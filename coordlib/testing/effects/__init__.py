@@ -45,7 +45,7 @@ def report_effects(*, accepted: Iterable[str] = ()) -> AbstractContextManager[ob
     Log a warning whenever a joined request does something that an abort cannot undo, such as writing a file.
 
     Also log one whenever any request or `locking_rows` block writes to a locked table after reading it without a lock.
-    See docs/guide/side-effects.md for both.
+    See docs/guide/web-services.md and docs/guide/row-locks.md.
 
     In a staging server, call it at start-up. In a test, use the result as a context manager, which turns the check off
     again::
@@ -57,6 +57,32 @@ def report_effects(*, accepted: Iterable[str] = ()) -> AbstractContextManager[ob
     The check applies to all ASGI, WSGI and Django middlewares in this process, including those that already exist. If
     several checks are on, only the latest one reports. Do not use it in production, because its patches and its audit
     hook slow the whole process down until it exits.
+
+    The first check reports changes to files, subprocesses, mail and tasks that are not deferred, HTTP requests that do
+    not take part, writes and locks in Redis, and connections to other servers. It follows a request into new threads
+    and tasks. It ignores hooks, deferred messages, Celery's remote control, saving an RQ job, independent work,
+    logging, imports, `tempfile`'s scratch files, and GET, HEAD and OPTIONS requests. It cannot see state in memory, I/O
+    in C extensions, files that were already open, work for long-lived threads, or streamed bodies under WSGI and
+    Django. For a client that it does not know, it sees only new connections, and none under uvloop.
+
+    The second check reports an update of rows that were loaded without their own lock. It also reports an insert or a
+    delete after a read, and a write after a count or a sum, unless some lock is held from the read to the write. It
+    ignores existence checks, queries for primary keys only, relative updates such as `n = n + 1`, and updates whose
+    condition tests a column that they set. It sees statements and not objects, so it also reports some correct code,
+    such as a second, locked query that refreshes the objects of the first. It cannot see:
+
+    * middleware that comes before coordlib's, and workers, threads and streamed WSGI bodies outside `locking_rows`;
+    * tables that are not named, or a read of one table that decides a write to another;
+    * values from a cache, an earlier request or the client, or that a variable keeps across a commit;
+    * a bulk update that misses a row which a pending transaction has inserted;
+    * triggers, stored functions, database views, and statements on the driver's own connection or on another engine;
+    * whether a held lock is the right one, or an existence check is backed by a unique constraint;
+    * a lock that was released by a rollback to a savepoint, by Django's manual `commit()`, or between two calls of
+      one `@atomic` function;
+    * more than the latest 1,000 reads of a table in a request.
+
+    Each place is reported once for each chain of calls. For an unlocked write, `accepted` may name the read or the
+    write.
 
     Args:
         accepted: The places that need no warning, such as "shop/views.py:upload", "shop/views.py:42" or

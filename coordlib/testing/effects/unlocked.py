@@ -1,5 +1,5 @@
 """
-Noticing writes to a locked table that follow a read without a lock. See docs/guide/side-effects.md.
+Noticing writes to a locked table that follow a read without a lock. See docs/guide/row-locks.md.
 
 A *locked table* is one whose rows coordlib locks when a request reads them by key (see `databases.row_locks`). If a
 request reads it in some other way and then writes to it, another request may change the rows in between, and that
