@@ -48,9 +48,19 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         app.conf.beat_scheduler = "coordlib.contrib.celery:Scheduler"
         app.conf.coordlib_cluster = "shop.coordination:cluster"
 
-    A run that cannot be sent remains due. The setting `coordlib_cluster` is the import path of a `Cluster`, and
-    defaults to a client that is configured from the environment. `coordlib_beat_map` names the map that records the
-    runs, and defaults to "celery-beat". Apps that share a cluster need different maps.
+    The setting `coordlib_cluster` is a `Cluster` or its import path, and defaults to a client that is configured from
+    the environment. `coordlib_beat_map` names the map that records the runs, and defaults to "celery-beat". Apps that
+    share a cluster need different maps.
+
+    * Schedules follow the cluster's date, and only the time zone of a schedule's `nowfun` is used. A beat logs a
+      warning if its host's clock is off by more than a minute. If the cluster's date goes back by more than a minute,
+      the schedules start afresh.
+    * A beat that fails to send a run logs the error and gives up its claim. Either another beat sends the run within 5
+      seconds (`beat_max_loop_interval`), or the same beat retries with backoff, once it has reconnected to the broker.
+    * A run is lost if its beat is killed between claiming and sending it. It can be delivered twice after the cluster
+      is restored from a backup, or if sending fails after the broker has accepted the message.
+    * As with Celery's own schedule file, an entry's last run is forgotten when the time zone changes, or when none of
+      the running beats has that entry.
     """
 
     max_interval = 5  # the longest time, in seconds, before we notice a run that another beat has given back

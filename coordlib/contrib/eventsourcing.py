@@ -315,6 +315,29 @@ class ProcessRecorder(TrackingRecorder, ApplicationRecorder, persistence.Process
 class Factory(persistence.InfrastructureFactory[TrackingRecorder]):
     """
     The infrastructure factory that creates an application's recorders. It neither starts nor closes the cluster.
+
+    Select it with two settings, in the application's class or as environment variables::
+
+        class DogSchool(Application[UUID]):
+            env = {"PERSISTENCE_MODULE": "coordlib.contrib.eventsourcing", "CLUSTER_TOPIC": "kennel:cluster"}
+
+    `CLUSTER_TOPIC` is the import path of a `Cluster`, and defaults to a client that is configured from the environment.
+    For new code, prefer coordlib's own aggregates, which have a stable interface and support asyncio.
+
+    Snapshots, subscriptions, projections and process applications are supported, but `eventsourcing.dcb` is not. There
+    are some differences from using a database:
+
+    * Notification ids are the positions of the cluster's events, and increase in commit order. Snapshots and the events
+      of other applications leave gaps, which reading has to scan past.
+    * Saving several aggregates is atomic, and their notifications are grouped by aggregate. A save inside a transaction
+      commits with that transaction, and returns no recordings, because their ids are not known yet.
+    * Saving an event with an older version raises `IntegrityError`. A snapshot older than the latest one is ignored.
+    * A save that raises `OperationalError` may still have taken effect, unless its `__cause__` is a `DefiniteError`.
+    * An event can be up to 1 MiB. One save can hold 4 MiB, and 4,096 events for each aggregate.
+    * Do not use `cluster.admin.keep_events`, because the library needs all of its events.
+    * Import your aggregates and events at start-up, including those of the applications that you follow. A record that
+      names a module which has not been imported raises `DataError`. For a class or module that you have moved, call the
+      library's `register_topic`.
     """
 
     CLUSTER_TOPIC = "CLUSTER_TOPIC"

@@ -137,6 +137,9 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.Coor
     Settings that are missing from the URL are read from the environment, as for `coordlib.connect`. The option
     `timeout` is the session's TTL in seconds, and `secret` is the cluster's secret. There is no need to call
     `heartbeat()`.
+
+    The driver supports exclusive and shared locks, groups, leader election and partitioners. A held lock's fencing
+    token is `lock.grant.token`.
     """
 
     CHARACTERISTICS = (

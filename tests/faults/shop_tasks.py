@@ -11,7 +11,7 @@ Customers place orders continuously, some of them for items that are sold out. T
 Like a supervisor, this program only restarts what it has killed. In the end, the tasks that Redis has accepted, and the
 rows that they have written, must be those of exactly the orders that have committed.
 
-If a task is in the broker but its row is missing, Celery has lost it: see the end of docs/guide/outbox.md.
+If a task is in the broker but its row is missing, Celery has lost it: see "Celery" in docs/guide/frameworks.md.
 """
 
 from __future__ import annotations

@@ -31,7 +31,6 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
             for name, command, frameworks in SETUPS
             for framework in frameworks.split(", ")[:count]
         ]
-        assert cells, "the guide's table of servers was not found"
         metafunc.parametrize(("command", "framework"), cells)
 
 

@@ -1,7 +1,7 @@
 """
-The `shop` package of docs/guide/frameworks.md, running under one of the commands in that guide's table of servers.
+The `shop` package of docs/guide/frameworks.md, running under one of the servers that the guide names.
 
-The package's files are taken from the guide. The views that the tests call are appended to them.
+The cluster object, the Flask application and the servers' configuration files are taken from the guide.
 """
 
 from __future__ import annotations
@@ -32,7 +32,21 @@ from tests.support.programs import ROOT, has_ended, host_of, until
 
 GUIDE = (ROOT / "docs/guide/frameworks.md").read_text("utf-8")
 FILES = dict(re.findall(r"^```\w+\n# (?:In )?([\w/.]+\.(?:py|ini))\b.*?\n(.*?)^```$", GUIDE, re.M | re.S))
-SETUPS = re.findall(r"^\| ([\w ]+) \| `(.+)` \| ([\w, ]+) \|$", GUIDE, re.M)  # server, command, frameworks
+SETUPS = [  # server, command, frameworks
+    ("gunicorn sync", "gunicorn --workers 3", "Django, Flask"),
+    ("gunicorn threads", "gunicorn --workers 3 --threads 4", "Flask, Django"),
+    ("gunicorn gevent", "gunicorn --workers 3 --worker-class gevent", "Flask, Django"),
+    ("gunicorn preload", "gunicorn --workers 3 --preload", "Django, Flask"),
+    ("gunicorn uvicorn", "gunicorn --workers 3 --worker-class uvicorn_worker.UvicornWorker", "FastAPI, Django ASGI"),
+    ("uvicorn", "uvicorn --workers 3", "Django ASGI, FastAPI"),
+    ("uWSGI", "uwsgi --ini uwsgi.ini", "Django, Flask"),
+    ("uWSGI lazy", "uwsgi --ini uwsgi.ini --lazy-apps", "Flask, Django"),
+    ("uWSGI fork hooks", "uwsgi --ini uwsgi.ini --py-call-uwsgi-fork-hooks", "Django, Flask"),
+    ("Granian WSGI", "granian --workers 3 --respawn-failed-workers --interface wsgi", "Flask, Django"),
+    ("Granian ASGI", "granian --workers 3 --respawn-failed-workers --interface asgi", "FastAPI, Django ASGI"),
+    ("Hypercorn", "hypercorn --workers 3", "FastAPI, Django ASGI"),
+    ("Celery prefork", "celery --app shop.tasks worker --concurrency 3", "Celery"),
+]
 WORKERS = 3
 REQUESTS_AT_ONCE = 8
 
@@ -95,9 +109,20 @@ options = psycopg.conninfo.conninfo_to_dict(os.environ["CONNINFO"])
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": options.pop("dbname"), "OPTIONS": options}}
 """
 
+DJANGO_WSGI = """
+import os
+from django.core.wsgi import get_wsgi_application
+from shop.cluster import cluster
+
+os.environ.setdefault("DJANGO_SETTINGS_MODULE", "shop.settings")
+application = get_wsgi_application()
+cluster.host_services(wait=False)
+"""
+
 DJANGO_VIEWS = """
 import os
 from django.db import connection, transaction
+from django.http import JsonResponse
 from django.urls import path
 from shop import work
 
@@ -131,12 +156,21 @@ cluster.host_services(wait=False)
 """
 
 FASTAPI_VIEWS = """
-import os
+import asyncio, contextlib, os
+from fastapi import FastAPI
 from sqlalchemy.ext.asyncio import create_async_engine
 from coordlib.contrib.web import ASGIMiddleware
 from coordlib.databases import AsyncSQLAlchemy
 from shop import work
+from shop.cluster import cluster
 
+@contextlib.asynccontextmanager
+async def lifespan(app):
+    cluster.host_services(wait=False)
+    yield
+    await asyncio.to_thread(cluster.close)
+
+app = FastAPI(lifespan=lifespan)
 engine = create_async_engine(os.environ["DATABASE_URL"])
 cluster.resource(AsyncSQLAlchemy("notes", engine, is_durable=False))
 app.add_middleware(ASGIMiddleware, cluster=cluster, paths=["/"])
@@ -158,9 +192,12 @@ async def note():
 
 CELERY_TASKS = """
 import os
+from celery import Celery
 from coordlib.databases import PostgreSQL
 from shop import work
+from shop.cluster import cluster
 
+app = Celery("shop")
 database = cluster.resource(PostgreSQL("notes", os.environ["CONNINFO"], is_durable=False))
 app.task(work.visit, name="visit")
 app.task(work.die, name="die")
@@ -187,14 +224,15 @@ def write_shop(directory: Path, *, is_preloaded: bool) -> None:
     files = FILES | {
         "shop/work.py": WORK,
         "shop/settings.py": DJANGO_SETTINGS,
-        "shop/views.py": FILES["shop/views.py"] + DJANGO_VIEWS,
-        "shop/asgi.py": FILES["shop/wsgi.py"].replace("wsgi", "asgi"),
+        "shop/views.py": DJANGO_VIEWS,
+        "shop/wsgi.py": DJANGO_WSGI,
+        "shop/asgi.py": DJANGO_WSGI.replace("wsgi", "asgi"),
         "shop/notes.py": FILES["shop/notes.py"]
         .replace("db.engine", "db.engine, is_durable=False")
         .replace("POST /notes", "POST /note")
         + FLASK_VIEWS,
-        "shop/web.py": FILES["shop/web.py"].replace("cluster.start(", "cluster.host_services(") + FASTAPI_VIEWS,
-        "shop/tasks.py": FILES["shop/tasks.py"] + CELERY_TASKS,
+        "shop/web.py": FASTAPI_VIEWS,
+        "shop/tasks.py": CELERY_TASKS,
     }
     (directory / "shop").mkdir()
     for name, text in files.items():

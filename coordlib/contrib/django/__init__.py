@@ -3,6 +3,13 @@ Django integration: locks, ids and transactions over HTTP, using the cluster in 
 
 A request *joins* a distributed transaction if its caller names one in the headers. The view's database work is then a
 *branch* of that transaction, and the response carries a *vote*, which tells the caller whether the branch can commit.
+
+`COORDLIB_HANDLE` is a `Cluster` or its import path. Without it, this module uses a client from `coordlib.connect()`.
+
+As an entry of `INSTALLED_APPS`, this package makes `migrate` finish abandoned branches first. If you register a
+`Django` resource yourself, do so in `AppConfig.ready`, so that `migrate` knows its name. On MySQL and MariaDB, the
+check skips test databases, including any whose name begins with "test_". With no migration to run, `migrate` only
+starts recovery in the background, because a `post_migrate` handler may need the branches' rows.
 """
 
 from __future__ import annotations
@@ -78,8 +85,8 @@ def id_default(name: str, /, **layout_fields: Unpack[_LayoutFields]) -> Callable
     """
     Return a callable for a field's `default` that mints ids from the generator `name`.
 
-    Migrations refer to this function in place of `cluster.ids(name).mint`. The cluster is not looked up until an id is
-    needed.
+    Migrations refer to this function in place of `cluster.ids(name).mint`, so `COORDLIB_HANDLE` must name the cluster
+    object that your models use. It is not looked up until an id is needed.
 
     Args:
         layout_fields: The arguments of the generator's `Layout`, if it is not the default layout.
@@ -103,11 +110,10 @@ def lock(name: str, **options: Unpack[LockOptions]) -> Lock:
         with lock("report"), transaction.atomic():
             build_report()
 
-    The cluster comes from the setting `COORDLIB_HANDLE`, which is a `Cluster` or its import path, and defaults to a
-    client that is configured from the environment.
+    Unlike in django-redis, `timeout` is how long to wait for the lock, and not how long the lock lasts.
 
     Raises:
-        ConfigError: The setting does not refer to a `Cluster`.
+        ConfigError: The setting `COORDLIB_HANDLE` does not refer to a `Cluster`.
     """
     return _cluster().lock(name, **options)
 
@@ -152,6 +158,9 @@ class TransactionMiddleware:
 
     Only the endpoints in the setting `COORDLIB_PATHS` join. It corresponds to the argument `paths` of
     `coordlib.contrib.web.ASGIMiddleware`.
+
+    The cluster object starts in the background when Django loads the middleware. In a worker that is forked after
+    that, it starts with the first request.
     """
 
     sync_capable = True
