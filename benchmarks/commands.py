@@ -1,4 +1,8 @@
-"""Programs that start, do one thing and exit: the `coordlib` command against etcdctl, and a script with a lock."""
+"""
+Programs that start, do one thing and exit: the `coordlib` command against etcdctl, and a script with a lock.
+
+etcd has neither streams nor ids, so etcdctl reads or puts keys in those rows.
+"""
 
 from __future__ import annotations
 

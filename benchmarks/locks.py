@@ -57,8 +57,8 @@ class _ReplicatedRedis(_Redis):
     """
     redis-py's lock, followed by a WAIT for one replica. The release does not wait for a replica.
 
-    WAIT confirms that a replica has received the key, not that it has synced it. It covers only the writes of its own
-    connection, which is enough here because a client with one thread opens only one.
+    WAIT confirms that a replica has received the key, not that it has synced it, which needs WAITAOF from Redis 7.2. It
+    covers only the writes of its own connection, which is enough here because a client with one thread opens only one.
     """
 
     @contextmanager

@@ -1,4 +1,4 @@
-"""The rows of the benchmark. Each section is one table in docs/reference/performance.md."""
+"""The rows of the benchmark. docs/reference/performance.md shows every section."""
 
 from __future__ import annotations
 

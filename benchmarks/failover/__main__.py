@@ -1,7 +1,9 @@
 """
 Crash or freeze each system's servers while a lock is held, and count how often the lock gets a second holder.
 
-Each row of the table has its own servers. The rows run concurrently, because a trial mostly waits.
+Each combination of a system and a fault is a *row*, with its own servers. The rows run concurrently, because a trial
+mostly waits, although that slows down restarts. In every fourth trial, the fault follows the acquisition immediately,
+and in the others it comes at a random time. A trial counts only if the contender gets the lock in the end.
 """
 
 from __future__ import annotations
@@ -22,18 +24,18 @@ from typing import Final
 
 from benchmarks.failover.systems import SYSTEMS, System
 from benchmarks.failover.trial import LockUser, Outcome, ServerFault, run_trial
-from benchmarks.report import ROOT
+from benchmarks.report import ROOT, markdown
 from benchmarks.servers import etcd_problem, peer_versions
 from benchmarks.stage import Stage
 
 __all__ = ["PAGE", "fill", "main", "table"]
 
-PAGE: Final = ROOT / "docs/start/comparison.md"
+PAGE: Final = ROOT / "docs/reference/performance.md"
 TRIALS: Final = 20
 DELAY_SECONDS_MAX: Final = 3.5
 """The latest time of a fault after the acquisition. It covers a whole interval between any client's keep-alives."""
 VOID_TRIALS_MAX: Final = 2
-"""The number of trials in a row of the table that may be repeated because the contender never acquired the lock."""
+"""The number of trials in a row that may be repeated because the contender never acquired the lock."""
 
 _Results = Mapping[tuple[str, ServerFault], Sequence[Outcome | None]]
 
@@ -78,23 +80,29 @@ def _run(systems: Sequence[System], trials: int) -> _Results:
             stop.set()
 
 
+def _cell(outcomes: Sequence[Outcome | None]) -> str:
+    """Describe the trials of one row, as in "3 kept, 17 taken". Outcomes that never occurred are left out."""
+    counted = [outcome for outcome in outcomes if outcome is not None]
+    kept = sum(outcome.is_kept for outcome in counted)
+    taken = sum(outcome.is_taken for outcome in counted)
+    counts = {"kept": kept, "given up": len(counted) - kept - taken, "taken": taken}
+    parts = [f"{count} {name}" for name, count in counts.items() if count]
+    if overlaps := [outcome.overlap_seconds for outcome in counted if outcome.overlap_seconds]:
+        parts.append(f"**{len(overlaps)} with two holders** for up to {max(1, round(max(overlaps) * 1000)):,} ms")
+    return ", ".join(parts) or "-"
+
+
 def table(results: _Results) -> str:
     """Return the results as a Markdown table, followed by the number of trials that did not count, if any."""
-    lines = [
-        ["fault", "system", "trials", "kept", "taken", "two holders", "longest overlap"],
-        ["---", "---", *["---:"] * 5],
+    titles = dict.fromkeys(title for title, _ in results)
+    lines = [[title, *(_cell(results.get((title, fault), ())) for fault in ServerFault)] for title in titles]
+    heading = ["", *(fault.value for fault in ServerFault)]
+    text = markdown(heading, lines, len(heading))
+    notes = [
+        f"{outcomes.count(None)} for {title} ({fault.value})"
+        for (title, fault), outcomes in results.items()
+        if None in outcomes
     ]
-    notes = []
-    for (title, fault), outcomes in results.items():
-        counted = [outcome for outcome in outcomes if outcome is not None]
-        overlaps = [outcome.overlap_seconds for outcome in counted if outcome.overlap_seconds]
-        kept = sum(outcome.is_kept for outcome in counted)
-        taken = sum(outcome.is_taken for outcome in counted)
-        longest = f"{max(1, round(max(overlaps) * 1000)):,} ms" if overlaps else "-"
-        lines.append([fault.value, title, *map(str, (len(counted), kept, taken, len(overlaps))), longest])
-        if void := outcomes.count(None):
-            notes.append(f"{void} for {title} ({fault.value})")
-    text = "\n".join(f"| {' | '.join(line)} |" for line in lines)
     if notes:
         text += "\n\n" + textwrap.fill(f"Repeated because the contender never got the lock: {', '.join(notes)}.", 120)
     return text

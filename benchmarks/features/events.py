@@ -2,6 +2,13 @@
 Events, aggregates and their consumers, in coordlib and in the eventsourcing package on one PostgreSQL server.
 
 That package has no asyncio interface, so its client blocks in both kinds of row.
+
+Both sides check the expected version of an append. The peer does more work in two rows: it appends through an
+aggregate, which applies each event, and it stores an extra event to create an aggregate.
+
+A projection or a consumer group is timed from its start until it has stored its last position and stopped. The peer
+reads the same events in a loop and stores its position after each 500, but does not coordinate with other workers. Only
+coordlib's projection has to search the earlier rows' events, because it starts at the beginning.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Ids from coordlib, and from the snowflake-id package, whose worker number is chosen by hand."""
+"""
+Ids from coordlib, and from the snowflake-id package, whose worker number is chosen by hand.
+
+The rows with many ids measure a burst, in which coordlib may run up to a second ahead of the clock, whereas
+snowflake-id waits. Neither can sustain more than 4,096 ids per millisecond.
+"""
 
 from __future__ import annotations
 

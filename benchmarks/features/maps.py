@@ -3,6 +3,10 @@ Maps, and the counters, transactions, watches and backups that go with them.
 
 The peers are etcd, and for eventual maps one Redis server that syncs its writes. Each is wrapped in a class with the
 methods of a map, so that both sides run the same operations.
+
+By default, etcd accepts 128 operations in a transaction, so its larger writes take several requests and are not atomic.
+Its counter is a read followed by a conditional write. A watch is timed from the start of the update until the same
+client has received every change, and a backup until its file is synced.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ This package is private, and knows nothing about the cluster or about any framew
 `coordlib.integrations` adapts to frameworks automatically, whereas `coordlib.contrib` has the adapters that an
 application sets up itself. `coordlib.frameworks` replaces nothing: it is an interface that the core calls.
 
-Every replacement is made through a declaration, from which docs/reference/patches.md is generated. The declarations
+Every replacement is made through a declaration, which `make docs` lists in docs/reference/patches.md. The declarations
 live with the code that needs them: on the wrappers in `coordlib.integrations`, and in the `catalogue` module of each
 package in `coordlib.databases`. Declaring a patch has no effect on its target::
 
@@ -16,7 +16,12 @@ A patch that does not fit the installed version of its library is a *misfit*, an
 `check` raises from then on. coordlib calls `check` when a middleware, a database or a queue is set up, and again in
 every transaction.
 
-After changing a declaration, run `python -m tests.project.test_patches_page` to update the page.
+`ASGIMiddleware` fails the server's lifespan instead of raising, and only logs if there is none. Without
+`defer_until_commit()`, a misfit of a task queue refuses only a callee's attempts to send. What coordlib needs from
+django-rq, and from FastAPI for background tasks, is checked on first use.
+
+The web frameworks are patched because their signals, such as `got_request_exception`, omit the exceptions that a
+handler turns into a response. A half-finished request could then commit.
 """
 
 from coordlib.patches.patch import PYTHON, Function, Library, Patch, PatchSet, PrivateName, When, check

@@ -50,18 +50,78 @@ PYTHON: Final = Library("Python", "3.14 to 3.15")
 
 
 class When(Enum):
-    """The moment at which a patch is applied. The values are the terms that the reference page uses."""
+    """
+    The moment at which a patch is applied.
 
-    DECORATION = "first decorator"  # when `@locked`, `@transactional` or `@leader_only` is first applied
-    LOCKS = "cluster object"  # when one is created or started, or at the first lock after the library was imported
-    CALLBACK = "first callback"  # before a handler, a callback of a watch or a lock, or a service is first called
-    TRANSACTION = "first transaction"  # when the process sets up a middleware, or begins or joins a transaction
-    REGISTRATION = "registration"  # when a SQLAlchemy engine or a Django database is registered
-    BRANCH = "branch"  # on one connection, while it takes part in a transaction
-    CALLEE = "callee"  # when the process prepares to take part in the transactions of its callers
-    CALLER = "caller"  # when the middleware for an HTTP client is created
-    DEFERRAL = "deferral"  # when the library is named in `defer_until_commit()`, or a callee has imported it
-    CHECK = "check"  # when `testing.report_effects()` is called
+    The reference page shows each value with its docstring, which says when that is and then how to avoid the patch.
+    """
+
+    LOCKS = "cluster object"
+    """
+    When a cluster object is created or started, or at the first lock after the library was imported.
+
+    These patches let a lock protect rows. They cannot be avoided, but refuse nothing without a lock.
+    """
+    DECORATION = "first decorator"
+    """
+    When `@locked`, `@transactional` or `@leader_only` is first applied after the library was imported. coordlib then
+    also searches the garbage collector's objects for existing routes, once.
+
+    Use `with` blocks.
+    """
+    CALLBACK = "first callback"
+    """
+    Before a handler, a callback of a watch or a lock, or a hosted service is first called after the library was
+    imported.
+
+    These patches cannot be avoided, but affect only those calls.
+    """
+    TRANSACTION = "first transaction"
+    """
+    When the process sets up a middleware, or begins or joins a transaction, if it has imported the library by then.
+    Projections use transactions too.
+
+    Run transactions in a process that does not use the library. To change only maps, use `update()` or
+    `compare_and_set()`.
+    """
+    REGISTRATION = "registration"
+    """
+    When a SQLAlchemy engine or a Django database is registered.
+
+    Register a `PostgreSQL` or `MariaDB` resource instead, and use the connection that `tx.enlist()` returns.
+    """
+    BRANCH = "branch"
+    """
+    On one connection, while it takes part in a transaction.
+
+    Other connections are not affected. Those of psycopg2, asyncpg and SQLite are never patched.
+    """
+    CALLEE = "callee"
+    """
+    When the process declares a service, registers a resource, sets up coordlib's middleware or joins a transaction.
+
+    Use another server or framework.
+    """
+    CALLER = "caller"
+    """
+    When you create a `ClientMiddleware` for aiohttp.
+
+    Use httpx or requests.
+    """
+    DEFERRAL = "deferral"
+    """
+    When you name the library in `defer_until_commit()`, or when a process that has imported it serves a call. Later
+    subclasses are patched through `__init_subclass__`.
+
+    Send tasks and mail from `cluster.on_commit()`. A callee cannot avoid these patches.
+    """
+    CHECK = "check"
+    """
+    When you call `coordlib.testing.report_effects()`. It imports those of the libraries that are installed, and also
+    adds an audit hook.
+
+    Leave the check off, as it is by default.
+    """
 
 
 @dataclass(frozen=True, eq=False)

@@ -45,9 +45,12 @@ ROWS = [
 ]
 
 
-def table_of(*rows: Row, control: Row | None = None) -> str:
-    record = Record("", {"maps": Table(rows), CONTROL: Table([control] if control else [])})
-    return record.fill("<!-- measured: maps --><!-- end -->")
+def record_of(*rows: Row, control: Row | None = None) -> Record:
+    return Record("", {"maps": Table(rows), CONTROL: Table([control] if control else [])})
+
+
+def table_of(*rows: Row) -> str:
+    return record_of(*rows).fill("<!-- measured: maps --><!-- end -->")
 
 
 def only(name: str, pattern: str) -> Section:
@@ -66,9 +69,9 @@ def test_every_row_has_recorded_figures() -> None:
     assert [(name, row.title, row.peer) for name, table in tables.items() for row in table.rows] == ROWS
 
 
-def test_the_page_has_one_table_for_each_section() -> None:
-    blocks = re.findall(r"<!-- measured: (\S+) -->", (ROOT / PAGES[0]).read_text("utf-8"))
-    assert sorted(blocks) == sorted([*SECTIONS, "conditions"])
+def test_the_page_shows_each_section_once() -> None:
+    blocks = re.findall(r"<!-- measured: (.+) -->", (ROOT / PAGES[0]).read_text("utf-8"))
+    assert sorted(" ".join(blocks).split()) == sorted([*SECTIONS, "conditions", "failover"])
 
 
 def test_no_row_is_measured_twice_and_the_summary_names_only_measured_rows() -> None:
@@ -96,7 +99,18 @@ def test_a_side_wins_only_if_it_wins_every_round(unit: str, ours: list[float], v
 @pytest.mark.parametrize(("ours", "verdict"), [(0.9, "better"), (0.96, "tie"), (1.04, "tie"), (1.1, "worse")])
 def test_a_difference_within_the_noise_of_the_control_row_is_a_tie(ours: float, verdict: str) -> None:
     control = Row("Control", "s", "coordlib", [[1.01, 1], [1.05, 1]])
-    assert f"| {verdict} |" in table_of(Row("Put", "s", "etcd", [[ours, 1], [ours, 1]]), control=control)
+    record = record_of(Row("Put", "s", "etcd", [[ours, 1], [ours, 1]]), control=control)
+    assert record.text("maps").endswith(f" {verdict}")
+    assert ("≈" in record.fill("<!-- measured: maps --><!-- end -->")) == (verdict == "tie")
+
+
+def test_the_variants_of_a_row_share_a_line_of_the_page() -> None:
+    plain = Table([Row("Put, threads", "s", "etcd", [[2, 1]]), Row("Put, asyncio", "s", "etcd", [[3, 1]])])
+    rows = [Row("Put, threads", "s", "etcd", [[8, 2]]), Row("Get", "s", "Redis", [[5, 1]])]
+    record = Record("", {"maps": plain, "maps-modelled": Table(rows, STANDARD, [STANDARD])})
+    lines = record.fill("<!-- measured: maps maps-modelled --><!-- end -->").splitlines()
+    assert lines[2] == "|  | peer | coordlib | ratio | asyncio | modelled | ratio |"
+    assert lines[4:6] == ["| Put | etcd | 2 s | 2.00 | 3.00 | 8 s | 4.00 |", "| Get | Redis |  |  |  | 5 s | 5.00 |"]
 
 
 def test_the_sides_warm_up_and_then_take_turns() -> None:
@@ -132,11 +146,12 @@ def test_rows_share_their_servers_but_not_their_other_processes() -> None:
 
 def test_a_ratio_is_the_median_and_the_range_of_the_paired_rounds() -> None:
     row = Row("Put", "s", "etcd", [[1, 2], [3, 1], [8, 4]])  # the medians of the two sides would give 3 / 2
-    assert "| Put | 3 s | etcd | 2 s | 2.00 (0.50 to 3.00) | tie |" in table_of(row)
+    assert row.cells(noise=1) == ["Put", "3 s", "etcd", "2 s", "2.00 (0.50 to 3.00)", "tie"]
+    assert "| Put | 3 s | ≈2.00 |" in table_of(row)
 
 
 def test_the_ratio_of_a_rate_compares_the_time_per_operation() -> None:
-    assert "| Puts | 100/s | etcd | 400/s | 4.00 |" in table_of(Row("Puts", "/s", "etcd", [[100, 400]]))
+    assert "| Puts | 100/s | 4.00 |" in table_of(Row("Puts", "/s", "etcd", [[100, 400]]))
 
 
 @pytest.mark.parametrize("argument", ["locks", "--only=Put", "--quick", "--sync-ms=4"])
@@ -154,9 +169,8 @@ def test_a_run_publishes_every_row_or_nothing(fails: bool, tmp_path: Path, monke
     def run(section: Section, rounds: int, *, is_quick: bool) -> Table:
         if fails and section == list(SECTIONS.values())[-1]:
             raise RuntimeError("a server has crashed")
-        return Table(
-            [Row(title, "s", each.peer, [[7, 1]] * rounds) for each in section.measurements for title in each.titles]
-        )
+        rows = [Row(title, "s", each.peer, [[7, 1]] * rounds) for each in section.measurements for title in each.titles]
+        return Table(rows, section.model, [section.model] if section.model else [])
 
     copies = [tmp_path / name for name in (*PAGES, RECORD.relative_to(ROOT))]
     for copy in copies:
@@ -177,7 +191,7 @@ def test_a_run_publishes_every_row_or_nothing(fails: bool, tmp_path: Path, monke
     if fails:
         assert after == before
     else:
-        assert after[0].count("| 7.00 |") == len(ROWS)
+        assert after[0].count("7.00 |") == len(ROWS)
         assert "| etcd | 7.00x | 7.00x |" in after[1]
 
 

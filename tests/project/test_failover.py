@@ -80,5 +80,5 @@ def test_a_default_redis_does_not_keep_a_lock_through_a_crash() -> None:
 def test_the_published_table_reports_void_trials() -> None:
     outcomes = [Outcome(True, False, 0), None, Outcome(False, True, 0), Outcome(False, True, 0.04)]
     page = fill(PAGE.read_text("utf-8"), table({("Redis", ServerFault.KILL_ALL): outcomes}))
-    assert "| all are killed and restarted | Redis | 3 | 1 | 2 | 1 | 40 ms |" in page
+    assert "| Redis | - | 1 kept, 2 taken, **1 with two holders** for up to 40 ms | - |" in page
     assert "never got the lock: 1 for Redis" in page

@@ -9,6 +9,9 @@ The limits are not part of the replicated state. As with disk space, the leader 
 enters the log, and a command is never refused when it is applied. This module performs no I/O.
 
 A warning alone is too slow for a runaway writer, and a quota that operators lower protects only those who know of it.
+
+A member that `coordlib locks run` has started imposes no limit, and neither does one that has been down since the
+leader started.
 """
 
 from __future__ import annotations
