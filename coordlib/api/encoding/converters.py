@@ -493,7 +493,8 @@ def _constructor(kind: Any) -> Callable[..., Any]:
     not_in_init = [name for name, field in getattr(kind, "__dataclass_fields__", {}).items() if not field.init]
     # The constructor of a pydantic dataclass expects the aliases of its fields, but a subclass may replace it.
     owner = next(base for base in kind.__mro__ if "__init__" in vars(base))
-    has_aliases = any(info.validation_alias for info in vars(owner).get("__pydantic_fields__", {}).values())
+    aliased = [name for name, info in getattr(kind, "__pydantic_fields__", {}).items() if info.validation_alias]
+    expects_aliases = bool(aliased) and "__pydantic_fields__" in vars(owner)
 
     def construct(**parts: Any) -> Any:
         if has_required_keys and not kind.__required_keys__ <= parts.keys():
@@ -501,12 +502,17 @@ def _constructor(kind: Any) -> Callable[..., Any]:
             if missing:
                 raise ValueError(f"it lacks {min(missing)!r}")
         set_later = {name: parts.pop(name) for name in not_in_init if name in parts}
-        instance = validate_model(kind, parts) if has_aliases else kind(**parts)
+        if expects_aliases:
+            instance = validate_model(kind, parts)
+        else:
+            instance = kind(**parts)
+            if lost := [name for name in aliased if name in parts and getattr(instance, name) != parts[name]]:
+                raise ValueError(f"its own __init__ does not accept {lost[0]!r} by that name")
         for name, part in set_later.items():
             object.__setattr__(instance, name, part)
         return instance
 
-    return construct if has_required_keys or not_in_init or has_aliases else kind
+    return construct if has_required_keys or not_in_init or aliased else kind
 
 
 # --- refusals ---------------------------------------------------------------------------------------------

@@ -255,6 +255,23 @@ def test_a_subclass_of_a_pydantic_dataclass_with_an_alias_comes_back_as_itself()
         assert round_trip(type(value), value) == value
 
 
+@pytest.mark.parametrize("accepts_names", [False, True])
+def test_a_constructor_that_ignores_an_aliased_field_never_gives_its_default(accepts_names: bool) -> None:
+    @pydantic.dataclasses.dataclass(config=pydantic.ConfigDict(populate_by_name=accepts_names))
+    class Account:
+        user_id: int = Field(0, alias="userId")
+
+    class Forwarding(Account):
+        def __init__(self, **fields: Any) -> None:
+            super().__init__(**fields)
+
+    if accepts_names:
+        assert read(Forwarding, {"user_id": 3}).user_id == 3
+    else:
+        with pytest.raises(Unfit, match="does not accept 'user_id'"):
+            read(Forwarding, {"user_id": 3})
+
+
 def test_the_validators_of_a_pydantic_dataclass_with_an_alias_run_as_in_its_constructor() -> None:
     @pydantic.dataclasses.dataclass
     class Checked:
