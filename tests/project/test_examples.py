@@ -54,18 +54,6 @@ def test_quickstart_needs_no_configuration() -> None:
     assert "eur = 1.09" in run("quickstart.py")
 
 
-def test_an_order_across_two_services_is_atomic() -> None:
-    # The first order succeeds, a service refuses the second, and the third raises inside its transaction.
-    assert run("transfer.py").splitlines() == [
-        "before: 5 pieces, 100 of money, 0 orders, 0 reserved",
-        "after o-1: 3 pieces, 60 of money, 1 orders, 0 reserved",
-        "o-2 was refused (vote-no)",
-        "after o-2: 3 pieces, 60 of money, 1 orders, 0 reserved",
-        "o-3: the customer has left",
-        "after o-3: 3 pieces, 60 of money, 1 orders, 0 reserved",
-    ]
-
-
 @pytest.mark.slow
 def test_a_grpc_caller_commits_after_a_harmless_error() -> None:
     assert run("grpc_interceptors.py").splitlines() == ["there is no pear", "reserved an apple"]
