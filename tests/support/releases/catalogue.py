@@ -13,7 +13,18 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from tests.support.releases import aggregates, basics, branches, consumers, etcd, journal, shards, values
+from tests.support.releases import (
+    aggregates,
+    basics,
+    branches,
+    consumers,
+    etcd,
+    held_streams,
+    journal,
+    more_values,
+    shards,
+    values,
+)
 from tests.support.releases.files import pack
 
 SAMPLES: dict[str, Callable[[Path], bytes | None]] = {
@@ -23,9 +34,11 @@ SAMPLES: dict[str, Callable[[Path], bytes | None]] = {
     "etcd-events-in-snapshot.json": etcd.record_events_in_snapshot,
     "etcd-events-after-snapshot.json": etcd.record_events_after_snapshot,
     "values.tar.xz": values.record,
+    "more-values.tar.xz": more_values.record,
     "aggregates.tar.xz": aggregates.record,
     "consumers.tar.xz": partial(consumers.record, shards=1),
     "consumers-with-shards.tar.xz": partial(consumers.record, shards=2),
+    "held-streams.tar.xz": held_streams.record,
     "journal.tar.xz": journal.record,
     "branches-postgresql.tar.xz": branches.record_postgresql,
     "branches-mariadb.tar.xz": branches.record_mariadb,
