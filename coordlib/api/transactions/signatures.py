@@ -146,7 +146,11 @@ class Operation:
 
     def encode_result(self, result: Any) -> bytes:
         """Encode a result. Raise `UsageError` if it does not match the annotation or cannot be encoded."""
-        return self._result_codec.encode(result)
+        try:
+            return self._result_codec.encode(result)
+        except UsageError as error:
+            why = str(error).partition(". Nothing was ")[0]  # that reassurance is untrue of the call
+            raise UsageError(f"{self.name}() has run, but {why}") from None
 
     def decode_result(self, data: bytes) -> Any:
         """Decode a result. Raise `ValueUnreadable` if it does not match the annotation."""

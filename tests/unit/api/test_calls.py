@@ -372,3 +372,10 @@ def test_a_host_checks_each_of_any_number_of_arguments() -> None:
     for args, kwargs in [([1, 0], {}), ([1], {"bank": 0})]:
         with pytest.raises(UsageError, match="must satisfy Gt"):
             method.decode_arguments(method.encode_arguments(args, kwargs))
+
+
+@pytest.mark.parametrize("result", [object(), bytes(2 << 20)], ids=["unsupported", "large"])
+def test_the_refusal_of_a_result_says_that_the_method_has_run(result: Any) -> None:
+    with pytest.raises(UsageError, match=r"run\(\) has run, but ") as caught:
+        operation(Any).encode_result(result)
+    assert "Nothing was" not in str(caught.value)
