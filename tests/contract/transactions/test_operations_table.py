@@ -344,8 +344,6 @@ WRITES = {
     "Lease.acquire": Write(acquire_lease, lease_hours),
     "Lease.extend": Write(lambda w: w.lease.extend(w.prepared.key, ttl=7200), lease_hours, acquire_lease),
     "Lease.release": Write(release_lease, lease_hours, acquire_lease),
-    "Latch.count_down()": Write(lambda w: w.latch.count_down(), lambda w: w.cluster.latch("latch", 5).remaining()),
-    "Latch.count_down(part)": Write(count_down, lambda w: w.latch.remaining()),
     "Latch.reset": Write(lambda w: w.latch.reset(), lambda w: w.latch.remaining(), count_down),
     "Barrier.wait": Write(lambda w: w.barrier.wait(), lambda w: bool(w.notes)),
     "Barrier.abort": Write(lambda w: w.barrier.abort(), lambda w: w.barrier.broken),
@@ -506,7 +504,7 @@ def test_every_entry_of_the_table_is_tried() -> None:
     check_complete(required=reads, listed=READS, where=f"READS in {this_file}")
     check_complete(required=listed_as("held until the end"), listed=LOCKINGS, where=f"LOCKINGS in {this_file}")
     check_complete(required=listed_as("refused"), listed=REFUSALS, where=f"REFUSALS in {this_file}")
-    assert listed_as(ABORTS) == ["ConsumerGroup.replay"]
+    assert listed_as(ABORTS) == ["ConsumerGroup.replay", "Latch.count_down"]
     assert set(TABLE) == {*WRITES, *READS, *LOCKINGS, *REFUSALS, *listed_as(ABORTS)}
 
 
@@ -536,9 +534,22 @@ def test_a_write_is_undone_or_kept(run: Run, name: str) -> None:
 
 
 def test_a_retried_function_counts_a_latch_down_once_in_its_commit_hook(run: Run) -> None:
-    latch = WRITES["Latch.count_down()"]
-    once = run(latch.run, latch.observe)
-    assert run(lambda w: retried(w, lambda w: w.cluster.on_commit(w.latch.count_down)), latch.observe) == once
+    def count_down_on_commit(w: World) -> Any:
+        return w.cluster.on_commit(w.latch.count_down)
+
+    assert run(lambda w: retried(w, count_down_on_commit), lambda w: w.cluster.latch("latch", 5).remaining()) == 4
+
+
+@pytest.mark.parametrize("situation", [committed, retried])
+@pytest.mark.parametrize("part", ["a", None])
+def test_a_latch_is_not_counted_down_in_a_transaction(
+    run: Run, situation: Callable[[World, Step], Awaitable[None]], part: str | None
+) -> None:
+    async def refused(w: World) -> None:
+        with pytest.raises(TransactionRefused, match="on_commit"):
+            await situation(w, lambda w: w.latch.count_down(part))
+
+    assert run(refused, lambda w: w.latch.remaining()) == 1
 
 
 @pytest.mark.parametrize("name", READS)
