@@ -98,7 +98,6 @@ def plot(points: dict[int, Point]) -> Figure:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.growth", description=__doc__)
     parser.add_argument("keys", type=int, nargs="*", default=[100_000, 500_000, 1_000_000, 2_000_000])
-    parser.add_argument("--publish", action="store_true", help="write the plot into docs/assets/")
     options = parser.parse_args()
     points: dict[int, Point] = {}
     for keys in sorted({0, *options.keys}):
@@ -109,7 +108,7 @@ def main() -> int:
             f"{point.memory_mb:.0f} MB of memory, a restart takes {point.restart_seconds:.1f} s\n"
         )
         sys.stdout.flush()
-    path = ROOT / ("docs/assets" if options.publish else "build") / "growth.svg"
+    path = ROOT / "build/growth.svg"
     plots.save(plot(points), path)
     sys.stdout.write(f"the plot is in {path}\n")
     return int(any(point.lock_us > RATIO_MAX * points[0].lock_us for point in points.values()))

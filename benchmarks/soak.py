@@ -178,13 +178,12 @@ def _report(label: str, samples: list[Sample]) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.soak", description=__doc__)
     parser.add_argument("--minutes", type=float, default=30)
-    parser.add_argument("--publish", action="store_true", help="write the plot into docs/assets/")
     options = parser.parse_args()
     if options.minutes < 0.25:
         parser.error("--minutes must be at least 0.25")
     series = _run(options.minutes)
     _report("peak", [sample for samples in series.values() for sample in samples])
-    path = ROOT / ("docs/assets" if options.publish else "build") / "soak.svg"
+    path = ROOT / "build/soak.svg"
     plots.save(plot(series), path)
     _say(f"the plot is in {path}")
     found = problems(series)

@@ -1,4 +1,4 @@
-"""Check that the README's first example works as printed. test_service_guides.py runs the others."""
+"""Check that the README's examples work as printed."""
 
 from __future__ import annotations
 
@@ -25,3 +25,7 @@ def test_the_first_example_runs_without_configuration_and_leaves_no_files(tmp_pa
     assert (result.returncode, result.stderr) == (0, "")
     assert result.stdout.strip() == "12"
     assert list(tmp_path.iterdir()) == []
+
+
+def test_the_transaction_is_an_excerpt_of_the_tutorial() -> None:
+    assert PYTHON_BLOCKS[1] in (ROOT / "docs/start/tutorial.md").read_text(encoding="utf-8")

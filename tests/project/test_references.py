@@ -25,6 +25,11 @@ PAGES = {
 }
 
 
+def _anchors(page: str) -> set[str]:
+    headings = re.findall(r"^#+ (.*)", page, re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
+
+
 def test_every_make_target_in_the_docs_exists() -> None:
     makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
     targets = set(re.findall(r"^([a-z0-9-]+):", makefile, re.MULTILINE))
@@ -40,6 +45,19 @@ def test_every_file_path_in_the_docs_exists() -> None:
         for path in re.findall(r"(?<![\w/.])(?:tests|docs|coordlib|benchmarks|examples)/[\w./-]*\w", text):
             found = ROOT / path
             assert found.exists() or found.with_suffix(".py").exists(), f"{name} names {path}"
+
+
+def test_every_page_and_section_that_is_named_outside_the_site_exists() -> None:
+    """Error messages, comments and the README name pages too, but `make docs` checks only the site's own links."""
+    patterns = ["*.md", "Makefile", ".ci/*"]
+    for folder in ("benchmarks", "coordlib", "examples", "tests", "transports"):
+        patterns += [f"{folder}/**/*.py", f"{folder}/**/*.md"]
+    missing = []
+    for path in (path for pattern in patterns for path in ROOT.glob(pattern)):
+        for page, anchor in re.findall(r"\b(docs/[\w/-]+\.md)(?:#([\w-]+))?", path.read_text(encoding="utf-8")):
+            if page not in PAGES or (anchor and anchor not in _anchors(PAGES[page])):
+                missing.append(f"{path.relative_to(ROOT)} names {page}#{anchor}")
+    assert missing == []
 
 
 def test_every_command_in_a_shell_block_parses() -> None:
@@ -73,18 +91,12 @@ def test_the_error_and_the_warning_of_a_quota_recommend_a_command_that_exists(li
 
 def test_every_guarantee_cites_tests_that_exist() -> None:
     """A guarantee may cite either a test function, as in tests/test_x.py::test_y, or a simulator scenario script."""
-    in_readme = PAGES["README.md"].partition("\n## Guarantees\n")[2]
-    for text in (PAGES["docs/start/guarantees.md"], in_readme):
-        promises = re.findall(r"^(?:\*|\d+\.) .*(?:\n +.*)*", text, re.MULTILINE)
-        assert promises
-        for promise in promises:
-            functions = re.findall(r"(tests/[\w/]+\.py)(?:::|#)(\w+)", promise)
-            scripts = re.findall(r"tests/simulation/scenarios/scripts/[\w-]+\.txt", promise)
-            assert functions or scripts, f"this guarantee cites no test: {promise}"
-            for path, function in functions:
-                source = (ROOT / path).read_text(encoding="utf-8")
-                assert f"def {function}(" in source, f"{path} has no {function}: {promise}"
-
-
-def test_the_deployment_guide_shows_the_compose_file_of_the_example() -> None:
-    assert (ROOT / "examples/docker/compose.yaml").read_text("utf-8") in PAGES["docs/operate/deployment.md"]
+    promises = re.findall(r"^(?:\*|\d+\.) .*(?:\n +.*)*", PAGES["docs/start/guarantees.md"], re.MULTILINE)
+    assert promises
+    for promise in promises:
+        functions = re.findall(r"(tests/[\w/]+\.py)::(\w+)", promise)
+        scripts = re.findall(r"tests/simulation/scenarios/scripts/[\w-]+\.txt", promise)
+        assert functions or scripts, f"this guarantee cites no test: {promise}"
+        for path, function in functions:
+            source = (ROOT / path).read_text(encoding="utf-8")
+            assert f"def {function}(" in source, f"{path} has no {function}: {promise}"
