@@ -90,12 +90,10 @@ class Django(AliasResource):
     marks the request for rollback if it has set a local search path or role. Its other local settings and advisory
     locks end unnoticed.
 
-    In a callee, `SET LOCAL`, `SET LOCAL ROLE` and a local `set_config()` end with the outermost block, or with their
-    statement in autocommit mode, as they do in a plain request. Each costs up to three queries. That includes those
-    that an `execute_wrapper` sends through `execute`, but not those on the driver's own connection or cursor, which
-    last until the end of the transaction. In a hosted service, one that is made outside any block lasts until the vote.
-    Deferred mail keeps the local settings that applied when it was sent, and hooks run without them. The transaction is
-    refused where code would run as another tenant than in a plain request, and the error says what to change.
+    In a callee, `SET LOCAL` ends with the outermost block, or with its statement in autocommit mode, as it does in a
+    plain request. That includes one that an `execute_wrapper` sends through `execute`, and costs up to three queries.
+    In a hosted service, one that is made outside any block lasts until the vote. Deferred mail keeps the local settings
+    that applied when it was sent, and hooks run without them. See "Hidden settings" in docs/guide/databases.md.
 
     Args:
         name: The name of the resource, which must be the same in every process that uses this database, and different
