@@ -35,7 +35,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
             "--key-type",
             type=str.lower,
             choices=KEY_TYPES.values(),
-            help="default: that of the keys in the map, or else str",
+            help="default: that of the keys in the map, or else str. If several types fit, this option is required",
         )
     put.add_argument("value", metavar="VALUE", help="JSON, or - to read it from standard input")
     put.add_argument("--text", action="store_true", help="treat the value as plain text, not JSON")

@@ -62,7 +62,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--http",
         metavar="[HOST]:PORT",
         help="serve /livez and /readyz at this address, plus /metrics and the status page if "
-        "COORDLIB_HTTP_TOKEN is set",
+        "COORDLIB_HTTP_TOKEN is set. This is plain HTTP, and beyond 64 connections the oldest is closed",
     )
     parser.add_argument("--http-writable", action="store_true", help="let users of the status page break locks")
     parser.add_argument("--verbose", action="store_true", help="also log informational messages")

@@ -26,7 +26,9 @@ __all__ = ["add_arguments", "render", "run"]
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.epilog = (
         "The exit code is 0 if there is a leader and every member named by --endpoints or the settings responds. "
-        "It is 1 if one of those hosts answers but is not a member of this cluster. " + ENVIRONMENT_HELP
+        "It is 1 if one of those hosts answers but is not a member of this cluster, which --watch does not check. "
+        "A member is reported as behind from about ten seconds or 20,000 entries, and a transaction as unfinished "
+        "after a minute. " + ENVIRONMENT_HELP
     )
     add_connection_options(parser)
     form = parser.add_mutually_exclusive_group()

@@ -66,8 +66,9 @@ class Admin:
         Requests are delayed briefly during the transfer, but do not fail.
 
         Raises:
-            ConditionFailed: The member is not a voter, is down or lagging, or has a lower priority than another member.
-                This is also raised if the cluster has shards, because their leaders are placed automatically.
+            ConditionFailed: The member is not a voter, is down, lagging or stalling, or has a lower priority than
+                another member. This is also raised if the cluster has shards, because their leaders are placed
+                automatically.
             CommitTimeout: The member did not take over in time.
             NoQuorum: No leader responded. The transfer may have begun.
         """

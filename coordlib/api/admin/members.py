@@ -212,7 +212,8 @@ class Members(_MembersBase):
         Start the new member with an empty data directory, either before or after this call.
 
         Args:
-            learner: If True, the member receives all data but does not vote until `promote` is called.
+            learner: If True, the member receives all data but does not vote until `promote` is called. Its
+                applications can still use every feature.
 
         Raises:
             ConditionFailed: Another member already has this name or endpoint. Nothing was changed.
@@ -244,7 +245,7 @@ class Members(_MembersBase):
         """
         Add and remove several members in a single step. See `add` and `remove`.
 
-        No voter is removed until all new members have caught up.
+        The new members become voters together, once all of them have caught up. No voter is removed before that.
         """
         self._node.run(self._change_gen(add, remove, learner, timeout), "members.change")
 

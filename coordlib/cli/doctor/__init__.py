@@ -54,7 +54,15 @@ REPLY_SECONDS: Final = 3.0  # the wait for a status is long, because a member an
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.epilog = f"The exit code is 1 if anything needs attention. Warnings do not change it. {ENVIRONMENT_HELP}"
+    parser.epilog = (
+        "On any host, this checks the connection, and reports everything that `coordlib status` does. On a member's "
+        "host, it also checks the port and the addresses, and looks for a data directory that is slow, nearly full, "
+        "in memory, on a network file system, outside a volume, emptied, or owned by another member or user. Before "
+        "the member's first start, it is only a warning if no member answers. Run --events before you replace a "
+        "member. A read-only key is enough for --state, and a member that cannot be compared counts as a failure, "
+        "unless its version lacks that check. "
+        f"The exit code is 1 if anything needs attention. Warnings do not change it. {ENVIRONMENT_HELP}"
+    )
     add_setting_options(parser)
     parser.add_argument(
         "--events",
