@@ -67,7 +67,8 @@ class Layout:
             alike.
         name: A name for use in messages. Different layouts should have different names.
         on_overflow: What to do when the sequence numbers of a unit run out. "borrow" starts on the next unit early,
-            running at most `max_ahead_ms` ahead of the clock, and "wait" waits for the next unit.
+            running at most a second (or one unit, if that is longer) ahead of the clock, and "wait" waits for the next
+            unit.
 
     Raises:
         ConfigError: The fields are invalid. The message suggests valid values.

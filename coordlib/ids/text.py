@@ -90,6 +90,8 @@ def from_base32(text: str) -> int:
     """
     Parse an id that was formatted by `to_base32`, in either case. Crockford's aliases and hyphens are rejected.
 
+    Because case is ignored, use the parsed number and not the text as the key of a table or a cache.
+
     Raises:
         UsageError: `text` is not in that format. The message describes the problem.
     """
@@ -130,7 +132,7 @@ def to_hex(number: int) -> str:
 
 def from_hex(text: str) -> int:
     """
-    Parse an id that was formatted by `to_hex`, in either case.
+    Parse an id that was formatted by `to_hex`, in either case. As with `from_base32`, use the number as your key.
 
     Raises:
         UsageError: `text` is not in that format. The message describes the problem.

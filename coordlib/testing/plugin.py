@@ -202,9 +202,10 @@ def coordlib_clean_slate(request: pytest.FixtureRequest) -> None:
 
     With or without this fixture, `--coordlib-local` breaks the locks that a test has left held, and releases its
     leases, elections, group memberships and `once_per` claims. It keeps those that were taken on import or by a wider
-    fixture, and those that match the setting `coordlib_keep`. It also reopens the application's cluster objects, unless
-    a fixture has closed one during its set-up. A fixture that uses one in its teardown should call `start()` first.
-    If tests share a `TestClient`, do not enter another, because the end of its lifespan stops services for both.
+    fixture, and those that match the setting `coordlib_keep`. It leaves a semaphore or a read lock alone while a wider
+    fixture is one of its holders. It also reopens the application's cluster objects, unless a fixture has closed one
+    during its set-up. A fixture that uses one in its teardown should call `start()` first. If tests share a
+    `TestClient`, do not enter another, because the end of its lifespan stops services for both.
     """
     _clean_slate_of(request).clean()
 

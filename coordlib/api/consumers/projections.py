@@ -182,6 +182,7 @@ class Projection(_ProjectionBase, ThreadRunner):
       connections or a driver's own connection, in `on_live`, and in threads that lack the handler's context.
 
     If the view is a map and the handlers write through an ORM, `wait` can return just before the rows are visible.
+    After a crash, the batch's rows then stay locked until recovery has finished its transaction.
     """
 
     def position(self) -> int:

@@ -173,6 +173,9 @@ class Ids(_IdsBase):
     process share the numbers that it already has, and with them the layout's rate. A process that finds no free number
     gets one that only other names use, and moves to a free one when it can. Until then, those names can mint the same
     id. One name never repeats an id. A forked child obtains its own worker number.
+
+    Timestamps start from the cluster's date and advance with this process's monotonic clock, so a jump of its wall
+    clock does not affect them.
     """
 
     def __init__(self, node: Node, name: str, layout: Layout, window_ms: int, leases: HeldLeases) -> None:

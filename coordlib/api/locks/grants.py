@@ -107,7 +107,11 @@ class Grant:
 
     @property
     def lost(self) -> bool:
-        """True if the lock was lost, in which case another process may hold it now."""
+        """
+        True if the lock was lost, in which case another process may hold it now.
+
+        It stays False while `Cluster.close` waits for the holder, so a long-running loop should check `should_stop`.
+        """
         return self.state == GrantState.LOST
 
     @property

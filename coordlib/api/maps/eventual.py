@@ -422,9 +422,10 @@ class EventualMap(_EventualMapBase[K, V]):
     waits too, but continues after a second of silence. Writes that depend on the stored value count as reads:
     `setdefault`, `pop`, `popitem`, `clear`, `discard`, and a deletion unless the strategy is last-writer-wins.
 
-    A large map may take up to a minute to load, or `request_timeout` if that is longer. Any member will do, unless it
-    is new or has lost its disk and has not reached a majority yet. The new copy can lack the latest writes without a
-    warning, and a write cannot preserve the unknown fields of a value that has not arrived.
+    A large map may take up to a minute to load, or `request_timeout` if that is longer. Its remembered deletions are
+    loaded too. Any member will do, unless it is new or has lost its disk and has not reached a majority yet. The new
+    copy can lack the latest writes without a warning, and a write cannot preserve the unknown fields of a value that
+    has not arrived.
 
     Eventual maps have these limits:
 

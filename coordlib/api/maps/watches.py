@@ -201,7 +201,8 @@ class WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         Pass it as `since` to resume later or in another process.
 
         It advances even while the watched keys do not change. Do not use the revision of the last change instead,
-        because further changes may share that revision.
+        because further changes may share that revision. If you stop partway through the changes of one revision,
+        resuming delivers all of them again.
         """
         try:
             next_change = ChangeRow(*self._found[0])

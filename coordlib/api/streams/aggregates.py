@@ -91,12 +91,15 @@ class Aggregate:
       are applied. You do not need to when you add an upcaster, or change the names, types or defaults of fields at any
       depth. Without it, the first load replays all events, and uses a snapshot only if some are gone or unreadable.
 
-    Subclasses do not inherit `schema`. A class without it writes its snapshots as schema 1, so begin with 2 if you have
-    ever corrected an event method. A state that would not be restored exactly, such as an int in a float field, a
-    `defaultdict` or a list that two fields share, gets no snapshot, and a warning gives the reason.
+    Snapshots are stored in the stream, as events of the type "$snapshot". Once a load has to start from one, a
+    corrected event method applies only to the later events. Subclasses do not inherit `schema`. A class without it
+    writes its snapshots as schema 1, so begin with 2 if you have ever corrected an event method. A state that would not
+    be restored exactly, such as an int in a float field, a `defaultdict` or a list that two fields share, gets no
+    snapshot, and a warning gives the reason.
 
     Fields and arguments can have any type that is valid as a map's `value_type`. An event method cannot record another
-    event, so give a parent and its child one `edit` each, in one transaction.
+    event, and an aggregate that you construct during an edit records none, so give a parent and its child one `edit`
+    each, in one transaction.
 
     Event methods can be inherited from a base class or a mixin, which needs `@dataclass` if it has fields. If `Order`
     inherits `cancelled` from `Document`, the event is stored as "Document.cancelled":

@@ -210,7 +210,7 @@ class Subscription(_SubscriptionBase, FeedIterator[Event]):
     Ctrl-C or another error, iterating again resumes after the last event that was returned.
 
     An event that was appended in a transaction arrives only after all of that transaction's databases have committed,
-    and later events wait behind it. See `waiting_for`.
+    and later events wait behind it. An event that is filtered out causes no wait. See `waiting_for`.
 
     Iteration raises RevisionCompacted if `Admin.keep_events` has dropped the next events, in which case you can
     subscribe again with `after=error.oldest - 1`. It raises the same error if the position `after` was lost in a

@@ -62,8 +62,8 @@ class Service(_ServiceBase):
     A call that is cancelled or interrupted is dropped if it has not been sent yet. Otherwise, it may still run.
 
     Arguments and results can be nested 12 levels deep, but arguments only 10 if the call does not use the method's
-    annotations. Dicts keep their order, and the unset fields of a pydantic model stay unset, unless the model is in a
-    set.
+    annotations. A caller that lacks an object's class sends and receives it as a dict, and missing fields get their
+    defaults. Dicts keep their order, and the unset fields of a pydantic model stay unset, unless the model is in a set.
 
     The host refuses an argument that does not fit its annotation, with a `ServiceError` whose `type_name` is
     "UsageError". Validators in an annotation never change the argument, those that take a `ValidationInfo` are not run,
@@ -79,7 +79,9 @@ class Service(_ServiceBase):
     Callers notice a new host within a second. Each host runs 16 new calls at a time and queues the rest, except those
     of transactions that have already used a database or a service. If no process hosts the service, a call waits for up
     to half of its remaining time, so a reload causes no failures. If a host loses power, the calls that are routed to
-    it wait for up to 8 seconds. Calls are relayed by a member, which waits up to 11 seconds for them when it stops.
+    it wait for up to 8 seconds. Calls are relayed by a member, which waits up to 11 seconds for them when it stops. If
+    that is not enough, or the member is killed, a transaction resends the call, whereas a call outside one raises
+    `CallLost`.
 
     Only public methods are operations. Properties, nested classes and functions that are merely stored in an attribute
     are not.
