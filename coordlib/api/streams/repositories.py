@@ -43,9 +43,9 @@ from coordlib.api.streams.backends import ReplicatedStreams, streams_of
 from coordlib.api.streams.event_types import category_of
 from coordlib.api.streams.events import NewEvent, RecordedEvent
 from coordlib.api.streams.snapshots import Snapshots
-from coordlib.api.streams.states import copy_state, find_difference
+from coordlib.api.streams.states import copy_state, find_difference, make_twins
 from coordlib.config.model import plain_name
-from coordlib.errors import CoordError, FlavourError, RevisionCompacted, UsageError, ValueUnreadable, VersionConflict
+from coordlib.errors import CoordError, FlavourError, RevisionCompacted, UsageError, VersionConflict
 from coordlib.machine.limits import Limits
 from coordlib.machine.streams import PAGE_EVENTS_MAX, SCAN_EVENTS_MAX
 from coordlib.operations.request import OpGen
@@ -130,7 +130,7 @@ class _AggregatesBase(Generic[A]):
         original = None
         if aggregate.version:  # a new aggregate is created twice instead, which reveals a random default
             with suppress(Exception):
-                original = copy_state(aggregate)
+                aggregate, original = make_twins(aggregate)
         attach_original(aggregate, self._replay(id, checkpoint, events) if original is None else original)
         return aggregate
 
@@ -196,8 +196,8 @@ class _AggregatesBase(Generic[A]):
         later = _after(snapshot, events)
         try:
             aggregate = self._replay(id, checkpoint, events[len(later) :])
-        except ValueUnreadable as error:
-            log.warning("%r is loaded from a snapshot, and not from its events: %s", self._stream(id), error)
+        except Exception as error:  # an event is unreadable, or its method no longer accepts it
+            log.warning("%r is loaded from a snapshot, and not from its events: %r", self._stream(id), error)
             return snapshot, later
         is_stale = find_difference(aggregate, snapshot.aggregate) is not None
         # A stale snapshot counts as long overdue, because loads would return to it once earlier events are dropped.

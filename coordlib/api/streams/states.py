@@ -29,7 +29,7 @@ from weakref import ReferenceType
 
 from coordlib.api.encoding.hints import field_names
 
-__all__ = ["Difference", "copy_state", "find_difference"]
+__all__ = ["Difference", "copy_state", "find_difference", "make_twins"]
 
 _IMMUTABLE: Final = frozenset([NoneType, bool, int, float, str, bytes, Decimal, UUID, date, datetime, time, timedelta])
 _BOUND: Final = (
@@ -52,6 +52,15 @@ def copy_state[T](value: T) -> T:
     """Return a deep copy of `value`, like `deepcopy` but several times faster for lists, dicts and dataclasses."""
     copied: T = _copy(value, {})
     return copied
+
+
+def make_twins[T](value: T) -> tuple[T, T]:
+    """Return two equal states that share nothing, and whose sets have the same order. The first may be `value`."""
+    memo: dict[int, Any] = {}
+    copied = _copy(value, memo)
+    # A copy of a set can differ in order from its source, but two copies agree.
+    has_sets = any(isinstance(part, set | frozenset) for part in memo.values())
+    return (copy_state(value) if has_sets else value), copied
 
 
 def _copy(value: Any, memo: dict[int, Any]) -> Any:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import math
+import random
 import threading
 import time
 from collections import OrderedDict, defaultdict
@@ -352,6 +353,43 @@ def test_a_snapshot_stands_in_for_unreadable_events_before_it(
     jars.update("1", lambda jar: jar.charged())
     with pytest.raises(ValueUnreadable, match="has no event"):
         without_fees.get("1")
+
+
+def test_a_snapshot_stands_in_for_events_that_their_method_no_longer_accepts(cluster: coordlib.Cluster) -> None:
+    rates = {"HRK": 1, "EUR": 7}
+
+    class Till(Aggregate):
+        total: int = 0
+
+        @coordlib.event
+        def paid(self, currency: str) -> None:
+            self.total += rates[currency]
+
+    tills = cluster.aggregates(Till, snapshot_every=2, cache_size=0)
+    for currency in ("HRK", "EUR", "EUR", "EUR"):
+        with tills.edit("1") as till:
+            till.paid(currency)
+    del rates["HRK"]
+    assert tills.get("1").total == 22
+
+
+def test_an_event_method_may_list_a_set(cluster: coordlib.Cluster) -> None:
+    class Team(Aggregate):
+        members: set[int] = field(default_factory=set)
+        listed: list[int] = field(default_factory=list)
+
+        @coordlib.event
+        def joined(self, user: int) -> None:
+            self.members.add(user)
+            self.listed = list(self.members)
+
+    teams = cluster.aggregates(Team, snapshot_every=10)
+    users = random.Random(1).sample(range(10**6), 30)
+    for user in users:
+        with teams.edit("1") as team:
+            team.joined(user)
+    assert sorted(teams.get("1").listed) == sorted(users)
+    assert [event.version for event in cluster.stream("Team-1").read(types=["$snapshot"])] == [11, 22]
 
 
 def test_a_long_load_is_cached_even_if_its_transaction_runs_out_of_time() -> None:
