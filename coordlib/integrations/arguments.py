@@ -17,6 +17,10 @@ ITERATOR_ATTRIBUTES: Final = {
     # These merely have every special method. Flask's `request` is a `LocalProxy`.
     "unittest.mock.NonCallableMock": None,
     "werkzeug.local.LocalProxy": None,
+    # These never run out, so a retry simply takes the next values.
+    "coordlib.api.ids.generators._IdsBase": None,
+    "itertools.count": None,
+    "itertools.cycle": None,
 }
 """The entries of `coordlib.frameworks.iterator_attributes`."""
 

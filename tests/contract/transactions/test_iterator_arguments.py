@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import itertools
 import tempfile
 from collections.abc import Callable
 from typing import Any
@@ -50,6 +51,11 @@ def test_the_conflict_is_raised_once_an_argument_is_partly_consumed(
     with pytest.raises(TransactionConflict, match=r"consumed its argument 1 .* pass a list"):
         conflicting_once(cluster, next, retries=retries)(ITERATORS[kind]())
     assert cluster.map("stock")["apples"] == 20
+
+
+def test_an_endless_iterator_does_not_prevent_a_retry(cluster: coordlib.Cluster) -> None:
+    for iterator in (cluster.ids(), itertools.count(), itertools.cycle("ab")):
+        assert conflicting_once(cluster, next)(iterator) == 2
 
 
 def test_a_list_of_files_is_noticed(cluster: coordlib.Cluster) -> None:
