@@ -155,10 +155,16 @@ def locking_rows() -> AbstractContextManager[object]:
     or for PostgreSQL's `lock_timeout`, which is 20 seconds unless you have set it. coordlib's settings end with the
     database transaction.
 
-    A SQLAlchemy session holds its locks until it commits, rolls back or closes. A second session of the same request
-    that needs one of those rows fails, on PostgreSQL after 3 seconds. In FastAPI, use `Depends(get_session,
-    scope="function")`, or the locks last until the background tasks have finished. Do not use a blocking session in an
-    `async def` handler, because the request that holds the row cannot run while it waits.
+    A SQLAlchemy session holds its locks until it commits, rolls back or closes. `refresh()` after a commit locks the
+    row again. A second session of the same request that needs one of those rows fails, on PostgreSQL after 3 seconds.
+    In FastAPI, use `Depends(get_session, scope="function")`, or the locks last until the background tasks have
+    finished. Do not use a blocking session in an `async def` handler, because the request that holds the row cannot run
+    while it waits.
+
+    An update of a locked row through a second connection waits for its own request. On MySQL and MariaDB, it fails
+    after `innodb_lock_wait_timeout`. In a distributed transaction, it can instead take effect on any server once the
+    transaction has timed out, unless coordlib refuses it. PostgreSQL's idle limit cannot end the wait while the first
+    connection stays busy, as with a half-read `COPY`, but a `lock_timeout` for your role can.
 
     Raises:
         ConfigError: No tables are named, or a read in the block is not at READ COMMITTED. At start-up, it is raised for

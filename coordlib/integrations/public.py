@@ -36,20 +36,27 @@ def defer_until_commit(library: LibraryName, /, *others: LibraryName) -> None:
     except for what you mark with `coordlib.independent`. Nothing changes outside a transaction.
 
     A message is serialised at once, so the sender still gets its id and any serialisation error. It then waits in
-    memory, and is lost if the process is killed. While the broker is down, it is retried for up to an hour, so it may
-    arrive twice or out of order. A message that is given up is logged as an error, and does not undo the commit.
-    Waiting for a task's result inside its transaction raises `UsageError`, even if the task is eager.
+    memory, and is lost if the process is killed. While the broker is down, it is retried for up to an hour, with pauses
+    of 0.5 to 30 seconds. It may therefore arrive twice or out of order, although one transaction's tasks for one
+    library keep their order. A message that is given up is logged as an error, and does not undo the commit. The metric
+    `coordlib_operation_errors_total{operation="transactions.publish"}` counts failed first attempts.
+
+    Waiting for a task's result inside its transaction raises `UsageError` at once, and a loop that polls for it gets
+    that error at the transaction's deadline. Apart from that loop, these refusals and those below also apply to eager
+    tasks, stub brokers and test mail backends, so that your tests show them.
 
     This function is experimental: it may change in any minor release.
 
-    Revoking a task also waits for the commit, so a worker may start it in the meantime. Other changes to a queue, such
-    as emptying it, take effect at once. Eager tasks, and the signals and middleware around publishing, still run inside
-    the transaction. Queues that write through a registered database are left alone, because they commit with its rows.
-    These notes apply to callees too:
+    Revoking a task also waits for the commit, so a worker may start it in the meantime. Queue listings and
+    `is_revoked()` show deferred changes only after the commit. Other changes to a queue, such as emptying it, take
+    effect at once. Eager tasks, and the signals and middleware around publishing, still run inside the transaction.
+    Queues that write through a registered database are left alone, because they commit with its rows. These notes apply
+    to callees too:
 
     * Celery: A task's `retry()` is sent at once, and `revoke(wait=True)` is refused. So is `replace()`, in any
       transaction, unless the task is eager. `Retry`, `Reject` and `Ignore` roll a transaction back like any exception,
-      so raise them after the block to keep its work.
+      so raise them after the block to keep its work. The error from `get(timeout=...)` is also Celery's `TimeoutError`,
+      and does not abort the transaction if you catch it.
     * Unique tasks: An abort would not release their lock, so send them from `Cluster.on_commit`. Those of celery-once
       and celery-singleton are refused. Any other override of `apply_async()` or `delay()`, or Dramatiq middleware with
       `before_enqueue()`, is logged once as `transaction.undeferred-step`, so that you can review it. RQ's `unique=True`

@@ -72,9 +72,11 @@ class Service(_ServiceBase):
     with `extra="allow"` accepts any field.
 
     In a transaction, a resent call still runs only once, and concurrent calls to one service run one at a time. The
-    method reads the committed state of maps and counters, and those reads are not checked at the commit. If the caller
-    dies, the service rolls back about a second after the caller's session ends, once its running method has returned.
-    The method can register `on_commit` and `on_abort` hooks, which run in the host in order, but not `before_commit`.
+    method reads the committed state of maps and counters, and those reads are not checked at the commit. If it reads
+    more than 4,096 keys, they count as their whole maps when they are compared with the caller's pending changes. If
+    the caller dies, the service rolls back about a second after the caller's session ends, once its running method has
+    returned. The method can register `on_commit` and `on_abort` hooks, which run in the host in order, but not
+    `before_commit`.
 
     Callers notice a new host within a second. Each host runs 16 new calls at a time and queues the rest, except those
     of transactions that have already used a database or a service. If no process hosts the service, a call waits for up

@@ -176,9 +176,9 @@ class _TransactionBase:
         it also undoes its own SQL, and keeps guards and `on_abort` hooks.
 
         The transaction can no longer commit if the block leaves anything behind: SQL that no such ORM block has rolled
-        back, a call that has written, or a nested transaction block that has failed. The same is true if a driver's
-        connection is enlisted, because coordlib does not see its statements, and if a task outside of the block has
-        written in the meantime, because its work is undone too.
+        back, a call that has written (a hosted service votes once for all of its calls), or a nested transaction block
+        that has failed. The same is true if a driver's connection is enlisted, because coordlib does not see its
+        statements, and if a task outside of the block has written in the meantime, because its work is undone too.
 
         A session's `rollback()` or `close()` undoes only its SQL. It prevents the commit if another participant has
         worked since the session's first write, unless that work followed a failed last statement. Rolling back all
@@ -285,7 +285,8 @@ class Transaction(_TransactionBase):
     **Locks.** The transaction can take a lock again in the same mode, and gets the same grant, whose `ttl` keeps
     running. Any other overlap raises `UsageError`. Its tasks share its permits of a semaphore, and ask for new ones in
     turn, so give them a `timeout` instead of `blocking=False`. A lock of a different cluster is kept too, but if its
-    holder dies, it may pass on before recovery has committed the rows.
+    holder dies, it may pass on before recovery has committed the rows. A hosted service holds its locks until its own
+    branch has finished, which is at its vote if it has only read. The caller is not aware of a service's snapshots.
 
     Acquiring a lock raises `TransactionConflict` if a database already has a snapshot, which is so after the first
     query at REPEATABLE READ or above, or if the wait suggests a deadlock. A function that can be retried gives up after
@@ -296,7 +297,17 @@ class Transaction(_TransactionBase):
     **Interrupts.** An exception from a signal handler rolls the transaction back, unless the decision is on its way. If
     it comes in the few instructions at either edge of a `with` block, the transaction stays open until its timeout or
     until this object is dropped. `Cluster.transactional` has no such gap, so prefer it in programs that continue
-    afterwards, such as Celery workers with a soft time limit. In an event loop, cancel the task instead.
+    afterwards, such as Celery workers with a soft time limit. In an event loop, cancel the task instead. If a signal
+    handler raises an ordinary `Exception` while a database commits, it counts as an error of that database.
+
+    **Claims.** `Lease.acquire` and `Cluster.once_per` are refused where a retry would repeat them. That extends to the
+    function's tasks, jobs in thread pools, `before_commit` hooks and nested transactions, even with "requires_new", but
+    not to a new thread. They are allowed in `coordlib.independent`, and where no retry is possible: in a `with` block
+    that begins the transaction, with `retries=0`, or after an ORM has turned retries off.
+
+    **Coordination.** A retry that creates a new election or group object is a second candidate or member. A leadership
+    passes on only when the transaction has ended. Administration, monitoring, and setting up or closing an object are
+    not part of a transaction. Nor is reading the position of a projection whose view is in a database.
 
     **Ranges.** A range of keys that was read is checked against the map's history. If that history is trimmed before
     the commit, even a write outside the range causes a conflict. `Admin.limit_history` makes more room.
@@ -364,8 +375,9 @@ class Transaction(_TransactionBase):
             resource: A resource that was registered with `Cluster.resource`, or your own
                 `coordlib.databases.Branch`.
             using: Your own connection of the resource's driver, which must not be in a transaction. By default the
-                resource provides one. The sessions and connections of an ORM also join without being enlisted, but
-                that feature is experimental, whereas this method is stable.
+                resource provides one. Yours is closed if its work has to be finished in the background. The sessions
+                and connections of an ORM also join without being enlisted, but that feature is experimental, whereas
+                this method is stable.
 
         Raises:
             UsageError: The resource is not registered, or cannot be combined with the rest of the transaction.

@@ -136,7 +136,8 @@ class ASGIMiddleware:
     add them in `coordlib.independent`. They normally run before the request's dependencies are closed, but afterwards
     if one commits or holds a lock beyond its `yield`, and under Daphne or a test client. They can then still use the
     request's uploads and its SQLAlchemy session, unless that was bound to a `Connection` or has called a stored
-    function.
+    function, which may have selected a tenant. Open a new session in such a task. A task that is added by a middleware
+    outside this one does not wait for the commit.
 
     A task that the handler has started cannot use coordlib once the response has started. `BaseHTTPMiddleware` and
     `@app.middleware("http")` run a streamed body in such a task. If that body needs coordlib, put such a middleware
@@ -156,31 +157,35 @@ class ASGIMiddleware:
     * In a burst, joined requests wait for a database connection before they enter the application, at most until their
       deadline. They may use three quarters of the pool. An ORM gets its connection back at the vote, whereas a plain
       driver's stays in use until the outcome is known.
-    * A write counts for the vote even if the handler has rolled it back. So does Django's `set_rollback(True)`, and a
-      failed statement may count too.
+    * A write counts for the vote even if the handler has rolled it back. So does Django's `set_rollback(True)`, which
+      REST framework calls for a `@non_atomic_requests` view that fails under `ATOMIC_REQUESTS`. A failed statement may
+      count too. A redirect that is raised as an exception counts as a failure.
     * A handler that fails after it has only locked rows through an ORM votes as if it had written nothing. On
       PostgreSQL, its locks do count if it has called an unknown function, has used the driver's connection, or runs at
       SERIALIZABLE. If it succeeds, PostgreSQL keeps them until the decision, and the request counts as a writing call.
+      MySQL and MariaDB keep them only if it has also written.
     * A transaction block in the handler must end before the response starts, so a FastAPI dependency that yields one
       needs `scope="function"`.
     * If your own middleware begins a transaction, a view that raises commits nothing, whereas one that returns an error
       status does commit. If the failed view has written or used SQLite, your block raises `TransactionAborted`. Catch
       it to send the view's own error response.
     * The vote takes up to 3 KiB, or less if the other headers leave less of nginx's default buffer of 4 KiB. If it does
-      not fit, the callee votes no.
+      not fit, the callee votes no. It lists one branch for each database that the call writes to, one more if it takes
+      coordlib's locks or registers hooks, and one more if it appends events.
     * A request with an invalid header gets status 403 before its handler runs. If the two sides have different secrets,
       the caller gets `VoteMissing`.
 
     Args:
         paths: The endpoints that may join. An entry such as `"POST /shops/*/orders"` names one method and an exact
             route, in which `*` or `{name}` stands for one segment. An entry without a method allows every method and
-            every path below it, so `["/"]` allows everything. Leave out `root_path` or `SCRIPT_NAME`, as in routes.
-            Any other request with a transaction gets status 403 before its handler runs, and the transaction aborts
-            with an error that shows the entry to add. Without this argument nothing joins, and the middleware logs a
-            warning. Pass `[]` if the service only begins transactions. Entries are compared with the request's own path
-            and method, not with your router, so `"POST /orders/{id}"` also allows `/orders/purge`, and any method that
-            an override header selects. A route's trailing slash is significant, `GET` does not include `HEAD`, and a
-            path with a `.` or `..` segment never matches. A request must pass the list of every nested middleware.
+            every path below it, so `["/"]` allows everything. Leave out `root_path` or `SCRIPT_NAME`, as in routes. Any
+            other request with a transaction gets status 403 before its handler runs, and the transaction aborts with an
+            error that shows the entry to add. Without this argument nothing joins, and the middleware logs
+            `transaction.no-paths`. Pass `[]` if the service only begins transactions. Entries are compared with the
+            request's own path and method, not with your router, so `"POST /orders/{id}"` also allows `/orders/purge`,
+            and any method that an override header selects. A route's trailing slash is significant, `GET` does not
+            include `HEAD`, and a path with a `.` or `..` segment never matches. A request must pass the list of every
+            nested middleware.
 
     Raises:
         ConfigError: An argument is invalid. Where Starlette may be creating the middleware, which is in a running event

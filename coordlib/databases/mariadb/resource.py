@@ -78,7 +78,8 @@ class MariaDB(MariaDBBranchOwner):
         with cluster.transaction() as tx, tx.enlist(stock).cursor() as cursor:
             cursor.execute("UPDATE stock SET pieces = pieces - 1")
 
-    The rest of this description also applies to an ORM, and to `MySQL`.
+    MariaDB needs `innodb_flush_log_at_trx_commit` to be 1 or 3. The rest of this description also applies to an ORM,
+    and to `MySQL`.
 
     A driver's connection can join at any isolation level, but an ORM cannot join at REPEATABLE READ. To keep that level
     for other requests, give only the sessions that join `engine.execution_options(isolation_level="READ COMMITTED")`.
@@ -488,7 +489,7 @@ class MySQL(MariaDB):
 
     It takes the same arguments as `MariaDB`, and both classes detect which server they are connected to. The user needs
     the privilege `XA_RECOVER_ADMIN`. If that is missing or a setting is unsafe, the first use raises `ConfigError` with
-    the statement that fixes it.
+    the statement that fixes it. Projections need neither the privilege nor those settings.
 
     The server refuses temporary tables in a transaction or a projection, with error 4091. It limits the time of
     `SELECT` only, so coordlib kills the session at the transaction's timeout. A slow write keeps its rows until it

@@ -50,6 +50,10 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
 
     The rest of this description also applies to an ORM on PostgreSQL.
 
+    The server needs `max_prepared_transactions` once a transaction that writes to it also uses another database, a
+    service, an HTTP call, a map, a counter, a stream or a guard. While that setting is 0, such a transaction rolls back
+    everywhere and raises `ConfigError`. If the database is a callee's, the caller gets `TransactionAborted`.
+
     A `COMMIT` or `ROLLBACK` in SQL, or on the driver's connection underneath an ORM, is detected only at the vote. It
     has taken effect by then, so the block raises `HeuristicOutcome`, and a service's caller gets `TransactionAborted`.
     If the block raises first, it is not detected at all. An error that the driver raises itself, as for a bad
