@@ -26,7 +26,7 @@ The file format is (offset, field, size in bytes; "started with" gives the initi
               16  checksum      4   crc32 of bytes 0..16, started with the header's checksum
 
 A file gets its final name only when it is complete and fsynced. So a file with that name and without a valid
-footer is damaged.
+footer is damaged. Members send each other only the payload, and each writes its own file around it.
 """
 
 from __future__ import annotations

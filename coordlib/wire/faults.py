@@ -1,8 +1,8 @@
 """
 The errors that are raised for invalid frames from a peer.
 
-Each class has its own `code`, under which the receiver counts the error. The input is dropped, and the
-connection stays open.
+Each class has its own `code`, under which the receiver counts the error. The input is dropped, and the connection stays
+open.
 """
 
 from __future__ import annotations
