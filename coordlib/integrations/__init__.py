@@ -79,6 +79,7 @@ if TYPE_CHECKING:
     )
     from coordlib.integrations.celery import deferral, replacement, shutdown  # noqa: F401
     from coordlib.integrations.django import mail, views  # noqa: F401
+    from coordlib.integrations.lock_rule import requests  # noqa: F401
     from coordlib.integrations.starlette import background, dependencies, errors, threads  # noqa: F401
 
 __all__ = ["ADAPTERS", "MODULES", "register"]
@@ -90,6 +91,9 @@ TABLE: Final = (
     *((trigger, "django.db", "lock_rule:watch_django") for trigger in (CREATION, START, LOCK)),
     *((trigger, "sqlalchemy", "lock_rule:watch_connections") for trigger in (CREATION, START, LOCK)),
     *((trigger, "sqlalchemy.orm", "lock_rule:watch_sessions") for trigger in (CREATION, START, LOCK)),
+    (LOCK, "celery.signals", "lock_rule.requests:watch_celery"),
+    (LOCK, "django.core.signals", "lock_rule.requests:watch_django"),
+    (LOCK, "flask.signals", "lock_rule.requests:watch_flask"),
     (LOCK, "django.db", "lock_rule:warn_of_django"),
     (LOCK, "sqlalchemy", "lock_rule:warn_of_sqlalchemy"),
     *((trigger, "django.db", "starlette.dependencies:cover_views") for trigger in (CREATION, START, LOCK)),

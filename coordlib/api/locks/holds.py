@@ -49,9 +49,11 @@ class Hold:
         is_block: True while a `with` block is running that will end the hold. It stays true if the block calls
             `release()`, although the hold is then no longer open.
         is_transferable: Whether another thread or task may end the hold, if it is not a block.
+        has_outlived_request: True if the web request or the queued task that called `acquire()` has finished.
     """
 
     is_hold: Final = True
+    has_outlived_request = False
 
     def __init__(
         self,
@@ -174,7 +176,7 @@ def row_locks(in_use: Container[Acquisition] = (), *, with_read_locks: bool = Fa
     locks = []
     for reference in hold_references.get():
         hold = reference()
-        if hold is None or not hold.is_open:
+        if hold is None or not hold.is_open or hold.has_outlived_request:
             continue
         lock = hold.acquisition
         spec = lock.spec
