@@ -11,13 +11,12 @@ report also aborts the transaction.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from copy import copy, deepcopy
 from email.message import Message
 from functools import partial
-from smtplib import SMTPException
+from smtplib import SMTPDataError, SMTPException, SMTPRecipientsRefused
 from typing import Any, Final
 
 from django.conf import settings
@@ -64,7 +63,7 @@ def _wrap_send(send: Function) -> Function:
             return send(through, batch, *arguments[1:], **options)
 
         if send.__module__ == smtp.__name__:  # an override may choose its server, so it must open the connection itself
-            publish = partial(_send_one_by_one, send_now, backend, deque(messages), [])
+            publish = partial(_send_one_by_one, send_now, backend, messages.copy(), [])
         else:
             publish = partial(_send_together, send_now, backend, messages)
         if messages:
@@ -86,29 +85,37 @@ def _send_together(send: _Send, backend: Any, messages: list[mail.EmailMessage])
         raise SMTPException(f"the backend sent {sent} of {len(messages)} messages, and hid the error")
 
 
-def _send_one_by_one(send: _Send, backend: Any, unsent: deque[mail.EmailMessage], refusals: list[Exception]) -> None:
+def _send_one_by_one(send: _Send, backend: Any, unsent: list[mail.EmailMessage], refusals: list[Exception]) -> None:
     """
     Send mail over one SMTP connection, and remove it from `unsent`, so that a retry after an outage skips it.
 
-    A mail that the server refuses does not stop the others. Its error is added to `refusals`, and raised at the end.
+    A mail that the server refuses does not stop the others. If the refusal is temporary, as for a full mailbox, the
+    mail stays in `unsent`. Otherwise, its error is added to `refusals`, which are raised once nothing is left to retry.
     """
     # The application may be using its backend in another thread, and `fail_silently` would hide an outage.
     backend = copy(backend)
     backend.connection = None
     backend.fail_silently = False
+    temporary_refusal = None
     try:
         backend.open()
-        while unsent:
+        for message in unsent.copy():
             try:
-                send(backend, [unsent[0]])
+                send(backend, [message])
             except Exception as error:
-                if is_outage(error):
+                if not is_outage(error):
+                    refusals.append(error)
+                elif isinstance(error, SMTPRecipientsRefused | SMTPDataError):
+                    temporary_refusal = error
+                    continue
+                else:
                     raise
-                refusals.append(error)
-            unsent.popleft()
+            unsent.remove(message)
     finally:
         with suppress(OSError):
             backend.close()
+    if temporary_refusal is not None:
+        raise temporary_refusal
     if refusals:
         raise ExceptionGroup("the server has refused some of the mail", refusals)
 

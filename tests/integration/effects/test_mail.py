@@ -113,7 +113,7 @@ def test_mail_is_retried_without_repeating_what_was_sent_or_refused(
         until(lambda: "is given up" in caplog.text)
     finally:
         server.stop()
-    assert attempts == ["first", "unknown", "busy", "busy", "last"]
+    assert attempts == ["first", "unknown", "busy", "last", "busy"]
     assert "No such user" in caplog.text
 
 
