@@ -13,6 +13,7 @@ coordlib's threads, so each of their branches gets a new connection.
 from __future__ import annotations
 
 import asyncio
+import re
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache, partial
 from typing import Final
@@ -44,6 +45,10 @@ CONNECTION_IN_USE: Final = (
     "independent work, add a second alias for the same database to DATABASES, and mark it with "
     "coordlib.independent(alias) or use it in a transaction with propagation='requires_new'"
 )
+
+# Django's `DatabaseCache` ignores a duplicate key, which concurrent requests cause. Its rows are no part of the work
+# that has to commit together, so losing one must not abort the transaction.
+_CACHE_INSERT: Final = re.compile(r"INSERT INTO \S+ \(.cache_key., .value., .expires.\) VALUES")
 
 
 @cache
@@ -148,6 +153,8 @@ def _guard(find_any_transaction: FindTransaction, connection: Connection, sql: o
     transaction = branch.resource.find_transaction()
     assert transaction is not None  # otherwise `_connection_for` would have raised
     text = sql if isinstance(sql, str) else ""
+    if _CACHE_INSERT.match(text):
+        return nullcontext()
     return reporting(transaction.savepoints, connection, label_of(branch.resource.name), statement, text)
 
 

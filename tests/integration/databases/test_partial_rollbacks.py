@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 from django import db as django_db
+from django.core.cache.backends.db import DatabaseCache
 from django.db import connection, connections
 from django.db.transaction import atomic, on_commit, savepoint_rollback
 from sqlalchemy import Connection, event, text
@@ -134,6 +135,20 @@ def test_earlier_work_commits_after_a_duplicate_only_if_the_row_is_then_read(sho
     with shop.transaction():
         create()
         rows()
+    assert shop.committed() == ANNOUNCED
+
+
+@pytest.mark.usefixtures("django")
+def test_a_duplicate_that_the_database_cache_ignores_keeps_the_earlier_work(shop: Shop) -> None:
+    """In production, a concurrent request inserts the same key. A unique value gives the same error."""
+    cache = DatabaseCache("cached", {})
+    with connection.cursor() as cursor, ExitStack() as stack:
+        cursor.execute("CREATE TABLE cached (cache_key VARCHAR(99), value VARCHAR(99) UNIQUE, expires TIMESTAMP)")
+        stack.callback(cursor.execute, "DROP TABLE cached")
+        assert cache.add("first", 1)
+        with shop.transaction():
+            shop.announce()
+            assert not cache.add("second", 1)
     assert shop.committed() == ANNOUNCED
 
 
