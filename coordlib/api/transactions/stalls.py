@@ -208,7 +208,8 @@ def _log_stall(holders: list[Work]) -> None:
     log.warning(
         "the event loop is blocked while %d transaction(s) may need it to finish. The oldest is %s, in the databases "
         "%s. If a blocking call in `async def` code is waiting for one of their rows or locks, this may last until "
-        "that transaction's timeout. Move the call to a `def` handler or a thread, or use an asynchronous driver",
+        "that transaction's timeout. Move the call to a `def` handler or a thread, or use an asynchronous driver. If "
+        "there is no such call, the machine may be overloaded",
         len(holders),
         text_of(oldest.gtid) if oldest.gtid else "one without an id",
         _databases_of(oldest),
