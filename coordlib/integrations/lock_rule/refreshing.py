@@ -16,7 +16,8 @@ a lock for each, take quadratic time.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -119,6 +120,7 @@ def _refresh(old: object, process_row: Callable[[], Any], context: Any, result: 
     session = context.session
     state = instance_state(old)
     columns = _columns_to_refresh(session, state)
+    mutables = {name: state.dict[name] for name in columns if not isinstance(state.dict[name], Hashable)}
     if columns:
         session.expire(old, columns)
     _note_load(state, locks)  # now, because the row may contain this object again, as a parent of its child
@@ -128,6 +130,10 @@ def _refresh(old: object, process_row: Callable[[], Any], context: Any, result: 
         _refuse_during_stream(state, missing, result.context)
         with session.no_autoflush:
             session.refresh(old, missing)
+    for name, value in mutables.items():
+        with suppress(Exception):  # an array cannot be compared like this
+            if value == state.dict[name]:
+                state.dict[name] = value  # the application may have a reference to it, and change it in place
     return instance
 
 
@@ -164,6 +170,9 @@ def _wrap_lookup(look_up: Function) -> Function:
             return instance
         state = inspect(instance, raiseerr=False)  # the result may also be None or a status
         if state is None or not _is_old(state, _locks()) or not _can_query(state):
+            return instance
+        # After the holder's commit, the query would need a new connection, and the lock's waiters may have them all.
+        if not session.in_transaction() and not _is_old(options["lazy_loaded_from"], _locks()):
             return instance
         return _select_again(session, state)
 

@@ -207,6 +207,27 @@ def test_unflushed_changes_stay_with_their_version(
         session.commit()
 
 
+def test_a_mutable_value_can_still_be_changed_after_its_refresh(cluster: Cluster, session: Session) -> None:
+    account = session.get_one(Account, 1)
+    tags = account.tags
+    with cluster.lock("a"):
+        assert session.get_one(Card, 1).account is account
+        tags["vip"] = 1
+        session.commit()
+    assert session.scalar(select(Account.tags)) == {"vip": 1}
+
+
+def test_a_many_to_one_needs_no_connection_after_the_commit(cluster: Cluster, session: Session) -> None:
+    """The pool's connections may all belong to requests that are waiting for the lock."""
+    account = session.get_one(Account, 1)
+    with cluster.lock("a"):
+        card = Card(id=2, account_id=1)
+        session.add(card)
+        session.commit()
+        assert card.account is account
+        assert not session.in_transaction()
+
+
 def test_get_does_not_flush_and_notices_a_deleted_row(cluster: Cluster, engine: Engine, session: Session) -> None:
     card = session.get_one(Card, 1)
     session.add(Card(id=2))  # not complete yet
