@@ -34,7 +34,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, MutableMapping, Sequence
 from contextvars import ContextVar
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 from weakref import WeakKeyDictionary, WeakSet
 
 from coordlib.api.locks.acquisition import Acquisition, moments
@@ -241,6 +241,7 @@ class WatchedStatements(WatchedTransaction):
 
     shared_reads: MutableMapping[Acquisition, str] = stale_reads
     _isolation: object = None  # asked of the server, and only if it matters
+    _first_write_under: Sequence[Acquisition] = ()  # the locks whose only write is the running statement
 
     def __init__(self, dialect: Dialect, snapshot: Snapshot | None) -> None:
         super().__init__()
@@ -276,6 +277,7 @@ class WatchedStatements(WatchedTransaction):
             word: The `first_word` of the text.
             ask: Runs a query in this transaction, and returns its row.
         """
+        self._first_write_under = ()
         if self._snapshot is None:
             self._snapshot = snapshot_after(None, text, self._dialect)
         if word in ("savepoint", "release", "rollback"):
@@ -297,7 +299,34 @@ class WatchedStatements(WatchedTransaction):
                 self.shared_reads[lock] = problem
         if word in ROW_CHANGES or self._is_write(text):
             self.refuse_stale_write(locks)
+            self._first_write_under = [lock for lock in locks if lock not in self._written]
             self.note_write(locks, text)
+
+    @property
+    def awaits_result(self) -> bool:
+        """True if it matters whether the statement that has just been recorded really writes."""
+        return bool(self._first_write_under)
+
+    def note_result(self, text: str, cursor: Any, ask: Callable[[str], Sequence[object]]) -> None:
+        """Exempt the statement that has just run on the driver's `cursor`, if it has changed nothing after all."""
+        is_postgresql = self._dialect is Dialect.POSTGRESQL
+        if first_word(text) in ROW_CHANGES:
+            # With RETURNING, SQLite counts the rows only as they are fetched.
+            has_written = cursor.rowcount != 0 or not (is_postgresql or cursor.description is None)
+        elif "nextval" in text.lower():
+            has_written = True  # the server would say so only now and then, and a test would miss the refusal
+        elif is_postgresql and Impact.WRITES not in describe(text, self._dialect).impact:
+            (has_written,) = ask("SELECT pg_current_xact_id_if_assigned() IS NOT NULL")
+        else:
+            has_written = True
+        self.settle(has_written=bool(has_written))
+
+    def settle(self, *, has_written: bool) -> None:
+        """Record whether the latest statement has really written."""
+        if not has_written:
+            for lock in self._first_write_under:
+                self.forget(lock)
+        self._first_write_under = ()
 
     def _keeps_snapshot(self, ask: Callable[[str], Sequence[object]]) -> bool:
         if self._isolation is None:

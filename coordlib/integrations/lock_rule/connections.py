@@ -26,10 +26,11 @@ from coordlib.errors import CoordError, UsageError
 from coordlib.patches import Function, PatchSet, PrivateName, When
 from coordlib.sql.lexer import Dialect
 from coordlib.sql.snapshots import first_word
+from coordlib.sql.vocabulary import ROW_CHANGES
 
 # isort: split
 from sqlalchemy import event
-from sqlalchemy.engine import Connection, Engine, RootTransaction
+from sqlalchemy.engine import Connection, Engine, ExceptionContext, RootTransaction
 
 __all__ = [
     "PATCHES",
@@ -102,6 +103,7 @@ def install() -> None:
     event.listen(Engine, "do_execute", _note_statement)
     event.listen(Engine, "do_executemany", _note_statement)
     event.listen(Engine, "do_execute_no_params", lambda cursor, sql, context: _note_statement(cursor, sql, (), context))
+    event.listen(Engine, "handle_error", _note_error)
 
 
 def _current_transaction(connection: Connection) -> _Transaction | None:
@@ -167,11 +169,36 @@ def _note_statement(cursor: Any, sql: str, parameters: object, context: Any) -> 
     ask = partial(_ask, connection)
     if real.joined is None:
         real.note_statement(sql, word, locks, ask)
-        return
-    real.joined.ignore_snapshot_before_request()
-    real.joined.note_statement(sql, word, locks, ask)
-    with suppress(UsageError):  # it is raised again if the real transaction commits
-        real.note_statement(sql, word, locks, ask)
+    else:
+        real.joined.ignore_snapshot_before_request()
+        real.joined.note_statement(sql, word, locks, ask)
+        with suppress(UsageError):  # it is raised again if the real transaction commits
+            real.note_statement(sql, word, locks, ask)
+    # A listener on the engine would slow down every query.
+    if _awaiting_result(connection) and not event.contains(connection, "after_cursor_execute", _note_result):
+        event.listen(connection, "after_cursor_execute", _note_result)
+
+
+def _awaiting_result(connection: Connection | None) -> list[_Transaction]:
+    real = getattr(connection, _WATCHED, None)
+    if type(real) is not _Transaction:
+        return []
+    return [transaction for transaction in (real, real.joined) if transaction and transaction.awaits_result]
+
+
+def _note_result(connection: Connection, cursor: Any, sql: str, _: object, context: Any, is_many: bool) -> None:
+    for transaction in _awaiting_result(connection):
+        if is_many or context.execution_options.get("stream_results"):  # the cursor has only part of the result
+            transaction.settle(has_written=True)
+        else:
+            transaction.note_result(sql, cursor, partial(_ask, connection))
+
+
+def _note_error(error: ExceptionContext) -> None:
+    for transaction in _awaiting_result(error.connection):
+        is_many = getattr(error.execution_context, "executemany", True)
+        is_undone = not is_many and first_word(error.statement or "") in ROW_CHANGES  # a procedure may fail halfway
+        transaction.settle(has_written=not is_undone)
 
 
 def _ask(connection: Connection, query: str) -> Sequence[object]:

@@ -111,21 +111,23 @@ def _current_transaction(db: Any) -> _Transaction | None:
     return transaction
 
 
-def _note_statement(cursor: Any, sql: object) -> None:
+def _note_statement(cursor: Any, sql: object) -> _Transaction | None:
+    """Report a statement that is about to run, and return its transaction if that is being watched."""
     db = cursor.db
     text = sql if type(sql) is str else text_of(sql)
     state = getattr(db, _WATCHED, UNSEEN)
     if (state is None or type(state) is tuple) and not row_locks():
         setattr(db, _WATCHED, snapshot_after(state, text, Dialect.named(db.vendor)))
-        return
+        return None
     transaction = _current_transaction(db)
     if transaction is None:
-        return
+        return None
     word = first_word(text)
     if transaction.is_ended_by(text, word):
         setattr(db, _WATCHED, None)
-    else:
-        transaction.note_statement(text, word, row_locks(transaction.used_locks), partial(_ask, db))
+        return None
+    transaction.note_statement(text, word, row_locks(transaction.used_locks), partial(_ask, db))
+    return transaction
 
 
 def _ask(db: Any, query: str) -> Sequence[object]:
@@ -137,8 +139,23 @@ def _ask(db: Any, query: str) -> Sequence[object]:
         return row
 
 
-@_on_cursor("CursorWrapper.execute", "CursorWrapper.executemany", reason="Notices reads and writes under a lock.")
+@_on_cursor("CursorWrapper.execute", reason="Notices reads and writes under a lock.")
 def _wrap_execute(execute: Function) -> Function:
+    def watched(cursor: Any, /, sql: object, *arguments: Any, **options: Any) -> Any:
+        if cursor.db.autocommit:
+            return execute(cursor, sql, *arguments, **options)
+        transaction = _note_statement(cursor, sql)
+        result = execute(cursor, sql, *arguments, **options)
+        # A named cursor runs its query only when the rows are fetched.
+        if transaction is not None and transaction.awaits_result and not getattr(cursor.cursor, "name", None):
+            transaction.note_result(text_of(sql), cursor.cursor, partial(_ask, cursor.db))
+        return result
+
+    return watched
+
+
+@_on_cursor("CursorWrapper.executemany", reason="Does the same.")
+def _wrap_executemany(execute: Function) -> Function:
     def watched(cursor: Any, /, sql: object, *arguments: Any, **options: Any) -> Any:
         if not cursor.db.autocommit:
             _note_statement(cursor, sql)

@@ -245,6 +245,29 @@ def test_every_method_of_a_cursor_counts(cluster: coordlib.Cluster, method: str)
 
 
 @everywhere
+def test_a_statement_that_changes_no_rows_is_no_write(cluster: coordlib.Cluster, setting: Any) -> None:
+    with setting():
+        add()
+        with transaction.atomic(), cluster.lock("a"):
+            run("DELETE FROM django_row WHERE name = 'missing'")
+        with refused(), transaction.atomic(), cluster.lock("a"):
+            run("DELETE FROM django_row WHERE name = 'a'")
+            run("DELETE FROM django_row WHERE name = 'missing'")
+        assert rows() == ["a"]
+
+
+@only_postgresql
+def test_postgresql_is_asked_whether_a_function_has_written(cluster: coordlib.Cluster) -> None:
+    body = "INSERT INTO django_row SELECT 'a' WHERE $1; SELECT 7"
+    run(f"CREATE FUNCTION pg_temp.add_if(boolean) RETURNS int LANGUAGE sql AS $$ {body} $$")
+    with transaction.atomic(), cluster.lock("a"):
+        assert run("SELECT pg_temp.add_if(false)") == [7]
+    with refused(), transaction.atomic(), cluster.lock("a"):
+        run("SELECT pg_temp.add_if(true)")
+    assert rows() == []
+
+
+@everywhere
 @pytest.mark.parametrize("kind", ["lock", "acquire"])
 def test_a_lost_lock_stops_the_commit(cluster: coordlib.Cluster, kind: str, setting: Any) -> None:
     with setting():

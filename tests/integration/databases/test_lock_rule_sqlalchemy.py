@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine, create_engine, event, insert, select, text
+from sqlalchemy import Engine, create_engine, event, insert, make_url, select, text
+from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
@@ -456,3 +457,42 @@ def test_only_the_applications_own_snapshot_counts_in_a_test(cluster: coordlib.C
     with refused("snapshot"), cluster.lock("a"):
         session.execute(READ)
         save(session, "stale")
+
+
+def test_a_statement_that_changes_no_rows_is_no_write(cluster: coordlib.Cluster, session: Session) -> None:
+    save(session, "old")
+    with cluster.lock("a"):
+        session.execute(text("DELETE FROM item WHERE name = 'missing'"))
+    session.commit()
+    with cluster.lock("a"), pytest.raises(IntegrityError):
+        session.execute(insert(Order).values(name="old"))
+
+
+@pytest.mark.parametrize("order", [("old", "missing"), ("missing", "old")])
+def test_a_statement_that_changes_no_rows_hides_no_other_write(
+    cluster: coordlib.Cluster, session: Session, order: tuple[str, str]
+) -> None:
+    save(session, "old")
+    with refused(), cluster.lock("a"):
+        for name in order:
+            session.execute(text("DELETE FROM item WHERE name = :name"), {"name": name})
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_postgresql_is_asked_whether_a_function_has_written(postgres: Postgres, driver: str) -> None:
+    body = "INSERT INTO item SELECT 'new' WHERE $1; SELECT 7"
+    create = f"CREATE FUNCTION pg_temp.add_if(boolean) RETURNS int LANGUAGE sql AS $$ {body} $$"
+
+    async def main() -> None:
+        engine = create_async_engine(make_url(postgres.url).set(drivername=f"postgresql+{driver}"))
+        async with coordlib.AsyncCluster.local() as cluster, engine.connect() as db:
+            await db.execute(text(create))
+            await db.commit()
+            async with cluster.lock("a"):
+                assert await db.scalar(text("SELECT pg_temp.add_if(false)")) == 7
+            with refused():
+                async with cluster.lock("a"):
+                    await db.execute(text("SELECT pg_temp.add_if(true)"))
+        await engine.dispose()
+
+    asyncio.run(main())
