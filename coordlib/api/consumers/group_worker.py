@@ -183,8 +183,8 @@ class GroupWorker:
         if newly_missing := types.missing - missing_before:
             log.warning(
                 "this worker of consumer group %r has no handler for %s. Such events and the rest of their streams "
-                "wait for a worker that has one. If you have removed the handler for good, retire its type with "
-                "`coordlib consumers retire`",
+                "wait for a worker that has one. If you have removed the handler or narrowed the group's category for "
+                "good, retire its type with `coordlib consumers retire`",
                 self._group.keys.name,
                 ", ".join(sorted(map(str, newly_missing))),
                 extra={"event": "consumer.handlers-differ"},
