@@ -49,7 +49,7 @@ class Hold:
         is_block: True while a `with` block is running that will end the hold. It stays true if the block calls
             `release()`, although the hold is then no longer open.
         is_transferable: Whether another thread or task may end the hold, if it is not a block.
-        has_outlived_request: True if the web request or the queued task that called `acquire()` has finished.
+        has_outlived_request: True if the thread that called `acquire()` has moved on to another request or task.
     """
 
     is_hold: Final = True

@@ -11,7 +11,7 @@ import flask
 import pytest
 from celery.app.trace import build_tracer
 from django.conf import settings
-from django.core.signals import request_finished
+from django.core.signals import request_finished, request_started
 from sqlalchemy import Connection, create_engine, text
 
 import coordlib
@@ -22,13 +22,16 @@ type Work = Callable[[], object]
 def in_django(work: Work) -> None:
     if not settings.configured:
         settings.configure(LOGGING_CONFIG=None, TIME_ZONE="UTC")
+    request_started.send(None)
     work()
     request_finished.send(None)
 
 
 def in_flask(work: Work) -> None:
-    with flask.Flask(__name__).test_request_context():
-        work()
+    app = flask.Flask(__name__)
+    app.testing = True
+    app.get("/", endpoint="work")(lambda: str(work()))
+    app.test_client().get("/")
 
 
 def in_celery(work: Work, *, is_eager: bool = False) -> None:
@@ -64,7 +67,7 @@ def test_a_lock_that_is_handed_over_does_not_fail_the_next_request(
 ) -> None:
     lock = cluster.lock("export")
     serve(lock.acquire)
-    insert(db)
+    serve(lambda: insert(db))
     with ThreadPoolExecutor() as pool:
         pool.submit(lock.release).result()
     db.commit()
@@ -72,18 +75,25 @@ def test_a_lock_that_is_handed_over_does_not_fail_the_next_request(
 
 
 @pytest.mark.parametrize("serve", [in_django, in_flask, in_celery])
-def test_a_block_around_a_request_still_covers_what_follows(
+def test_a_block_around_several_requests_covers_them(
     cluster: coordlib.Cluster, db: Connection, serve: Callable[[Work], None]
 ) -> None:
     with pytest.raises(coordlib.UsageError, match="was released before"), cluster.lock("export"):
         serve(list)
-        insert(db)
+        serve(lambda: insert(db))
 
 
-def test_an_eager_task_does_not_end_its_callers_request(cluster: coordlib.Cluster, db: Connection) -> None:
+def render_twice() -> None:
+    for _ in range(2):
+        with flask.Flask(__name__).test_request_context():
+            in_celery(list, is_eager=True)
+
+
+@pytest.mark.parametrize("detour", [render_twice, lambda: in_django(list)], ids=["eager tasks", "test client"])
+def test_a_request_inside_a_job_does_not_uncover_it(cluster: coordlib.Cluster, db: Connection, detour: Work) -> None:
     lock = cluster.lock("export")
     lock.acquire()
-    in_celery(list, is_eager=True)
+    detour()
     insert(db)
     with pytest.raises(coordlib.UsageError, match="was released before"):
         lock.release()
