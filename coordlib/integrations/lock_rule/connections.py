@@ -26,7 +26,6 @@ from coordlib.errors import CoordError, UsageError
 from coordlib.patches import Function, PatchSet, PrivateName, When
 from coordlib.sql.lexer import Dialect
 from coordlib.sql.snapshots import first_word
-from coordlib.sql.vocabulary import ROW_CHANGES
 
 # isort: split
 from sqlalchemy import event
@@ -186,19 +185,16 @@ def _awaiting_result(connection: Connection | None) -> list[_Transaction]:
     return [transaction for transaction in (real, real.joined) if transaction and transaction.awaits_result]
 
 
-def _note_result(connection: Connection, cursor: Any, sql: str, _: object, context: Any, is_many: bool) -> None:
-    for transaction in _awaiting_result(connection):
-        if is_many or context.execution_options.get("stream_results"):  # the cursor has only part of the result
-            transaction.settle(has_written=True)
-        else:
-            transaction.note_result(sql, cursor, partial(_ask, connection))
+def _note_result(connection: Connection, cursor: Any, sql: str, _: object, context: Any, __: bool) -> None:
+    # A streaming query runs only as its rows are fetched.
+    if context is not None and not context.execution_options.get("stream_results"):
+        for transaction in _awaiting_result(connection):
+            transaction.note_result(sql, cursor.rowcount, partial(_ask, connection))
 
 
 def _note_error(error: ExceptionContext) -> None:
     for transaction in _awaiting_result(error.connection):
-        is_many = getattr(error.execution_context, "executemany", True)
-        is_undone = not is_many and first_word(error.statement or "") in ROW_CHANGES  # a procedure may fail halfway
-        transaction.settle(has_written=not is_undone)
+        transaction.note_no_change()
 
 
 def _ask(connection: Connection, query: str) -> Sequence[object]:

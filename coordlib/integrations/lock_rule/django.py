@@ -148,7 +148,7 @@ def _wrap_execute(execute: Function) -> Function:
         result = execute(cursor, sql, *arguments, **options)
         # A named cursor runs its query only when the rows are fetched.
         if transaction is not None and transaction.awaits_result and not getattr(cursor.cursor, "name", None):
-            transaction.note_result(text_of(sql), cursor.cursor, partial(_ask, cursor.db))
+            transaction.note_result(text_of(sql), cursor.rowcount, partial(_ask, cursor.db))
         return result
 
     return watched

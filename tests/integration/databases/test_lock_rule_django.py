@@ -245,15 +245,9 @@ def test_every_method_of_a_cursor_counts(cluster: coordlib.Cluster, method: str)
 
 
 @everywhere
-def test_a_statement_that_changes_no_rows_is_no_write(cluster: coordlib.Cluster, setting: Any) -> None:
-    with setting():
-        add()
-        with transaction.atomic(), cluster.lock("a"):
-            run("DELETE FROM django_row WHERE name = 'missing'")
-        with refused(), transaction.atomic(), cluster.lock("a"):
-            run("DELETE FROM django_row WHERE name = 'a'")
-            run("DELETE FROM django_row WHERE name = 'missing'")
-        assert rows() == ["a"]
+def test_an_empty_table_does_not_hide_an_early_release(cluster: coordlib.Cluster, setting: Any) -> None:
+    with setting(), refused(), transaction.atomic(), cluster.lock("a"):
+        run("DELETE FROM django_row")
 
 
 @only_postgresql
