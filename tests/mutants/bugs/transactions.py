@@ -65,7 +65,9 @@ MUTANTS = (
     Mutant(
         "pin-of-an-unrelated-server-counts-as-finished",
         "a lock passes on before its holder's row has committed, because an unrelated server does not have the branch",
-        _OVER_HTTP,
+        unit_test(
+            "txn/test_unrelated_servers.py", "test_a_stranger_unpins_a_branch_only_once_its_transaction_has_aborted"
+        ),
         [
             Edit(
                 "coordlib.txn.recovery_sweep:_sweep_pins_gen",
