@@ -64,7 +64,7 @@ QUICK_MODULES = (
 # These tests are slow, but nothing quicker shows the same promise of the README with real processes.
 QUICK_TESTS = {
     "integration/recovery/test_failure_table.py": "test_leader_dies_with_a_decision",
-    "project/test_service_guides.py": "test_the_two_services_in_the_readme_commit_together",
+    "project/test_tutorial.py": "test_the_two_services_commit_or_abort_together",
 }
 
 # These modules test coordlib against libraries that the quick suite does not install.
