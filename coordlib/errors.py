@@ -135,10 +135,11 @@ The values of `TransactionRefused.reason`.
   statements that may fail in a savepoint.
 * "initiator-only": A callee wrote to a map or counter or added a guard, or a service added a `before_commit` hook.
 * "isolation-level": The work is unsafe at the connection's isolation level.
-* "missed-write": A request, an engine or a replica could not see the transaction's earlier writes. Use only one, or
-  declare `independent_calls()`.
-* "needs-commit": The operation must wait for the commit, such as reading a deferred task's result, or a claim that a
-  retry would repeat. Move it to `Cluster.on_commit`, or after the block.
+* "missed-write": A request, an engine or a replica could not see the transaction's earlier writes. Use a single request
+  or engine, or declare `independent_calls()`.
+* "needs-commit": The operation must wait for the commit. Examples are reading a deferred task's result, and making a
+  claim (`Lease.acquire` or `Cluster.once_per`) that a retry would repeat. Move it to `Cluster.on_commit`, or after the
+  block.
 * "too-large": The commit exceeds a limit, or a callee has made too many calls. Split the work.
 * "unregistered": An engine or alias is not part of the transaction. Register it, or use `coordlib.independent`.
 * "unsupported": A transaction cannot contain the operation, such as the statement `COMMIT`.
@@ -194,8 +195,8 @@ class TransactionRefused(UsageError):
     `reason` is a stable code for the cause, and the message says what to change. An operation that comes after the end
     of its transaction's block cannot affect the outcome, so it raises a plain `UsageError` instead.
 
-    It aborts the innermost transaction. If the refusal is about a `ConfigError`, a `FlavourError` or a
-    `ResourceNotTwoPhase`, it also has that class, and keeps its `code`.
+    A refusal aborts the innermost transaction. If its cause is a `ConfigError`, a `FlavourError` or a
+    `ResourceNotTwoPhase`, the error is also an instance of that class, and has that class's `code`.
     """
 
     code = "transaction-refused"
@@ -311,10 +312,11 @@ class Overloaded(DefiniteError):
     """
     The request was rejected because a queue is full. Nothing was changed, so wait a moment and retry.
 
-    A process sends the leader up to 128 reads, and 1,000 writes with a total of 1 MiB, at a time. It sends each host of
-    a service up to 32 calls with a total of 16 MiB. Further calls wait in the process, and raise this error once they
-    could no longer be answered in time. A member refuses a request that has waited for three seconds, and the leader
-    refuses writes while 32 MiB are waiting for the log. Running watches and subscriptions retry automatically.
+    A process can have up to 128 reads in flight to the leader, as well as 1,000 writes with a total of 1 MiB. It can
+    have up to 32 calls, with a total of 16 MiB, in flight to each host of a service. Further calls wait in the process,
+    and raise this error once they could no longer be answered in time. A member refuses a request that has waited for
+    three seconds, and the leader refuses writes while 32 MiB are waiting for the log. Running watches and subscriptions
+    retry automatically.
     """
 
     code = "overloaded"
@@ -498,8 +500,8 @@ class TransactionAborted(DefiniteError):
 
     Messages never contain stored values, and quote only the first line of a database's error. A map's key and the text
     of a callee's own exception appear in the exception, but not in logs or spans. Tracebacks are not censored. If a
-    trigger chooses its own error code (`MYSQL_ERRNO` or `ERRCODE`), keep values out of its text, because it is taken
-    for one of the database's messages.
+    trigger chooses its own error code (`MYSQL_ERRNO` or `ERRCODE`), keep values out of the error's text, because
+    coordlib treats that text as one of the database's own messages.
     """
 
     code = "transaction-aborted"
@@ -577,8 +579,8 @@ class HeuristicOutcome(IndeterminateError):
     A branch is one participant's part of the transaction, such as its work in one database. The data may need manual
     repair. `gtid` identifies the transaction, and `branches` lists the affected branches.
 
-    It is also raised if your code has sent `COMMIT` or `ROLLBACK` to PostgreSQL inside the transaction. If a callee
-    does that, its caller gets `TransactionAborted`, although those rows remain committed.
+    This error is also raised if your code has sent `COMMIT` or `ROLLBACK` to PostgreSQL inside the transaction. If a
+    callee does that, its caller gets `TransactionAborted`, although those rows remain committed.
     """
 
     code = "heuristic"
@@ -630,8 +632,9 @@ class ServiceError(CoordError):
     The called method of a service raised an exception that was not declared with `coordlib.raises`.
 
     `type_name` is the name of that exception's class, and the traceback is in the host's log. A call always raises one
-    of the two subclasses, so the error is also either a `TransactionAborted` or an `IndeterminateError`. A declared
-    exception has your own class instead, but outside a transaction, its outcome is just as indeterminate.
+    of the two subclasses, so the error is also either a `TransactionAborted` or an `IndeterminateError`. An exception
+    that you have declared is raised as your own class instead. Outside a transaction, the outcome of such a call is
+    still indeterminate.
     """
 
     code = "service-error"

@@ -95,7 +95,7 @@ iterator_attributes: Final[dict[str, str | None]] = {}
 """
 The attribute in which a class's instances hold an iterator, by the qualified name of the class.
 
-None means that they have nothing to use up. `coordlib.integrations` provides the entries.
+None means that the instances hold no iterator that could be exhausted. `coordlib.integrations` provides the entries.
 """
 
 upload_finders: Final[list[Callable[[Sequence[object]], list[object]]]] = []

@@ -29,12 +29,16 @@ def finish_abandoned_branches(cluster: Cluster | AsyncCluster, connection: Conne
     Call it in Alembic's `env.py`, after `context.configure()`. It does nothing if the command has no revision to apply
     or revert. Otherwise it blocks, and starts `cluster` only if a branch stays prepared. See docs/guide/databases.md.
 
-    Called before `context.configure()`, it checks for every command, because the version table is not known yet.
+    If you call it before `context.configure()`, it looks for branches whatever the command is, because the version
+    table is not known yet.
 
-    An abandoned branch can take `session_ttl` to finish if its initiator has only just died. A slow transaction is
-    awaited until its initiator has stayed alive for `session_ttl` plus 5 seconds. If the cluster is unreachable, the
-    two cannot be told apart, so a callee's branch is awaited for its transaction's whole timeout. A branch of another
-    cluster only causes a warning, and those that are prepared after the check are left to the running servers.
+    An abandoned branch can take `session_ttl` to finish if its initiator has only just died. If the transaction is
+    merely slow, this function waits until its initiator has stayed alive for `session_ttl` plus 5 seconds. While the
+    cluster is unreachable, it cannot tell a slow transaction from an abandoned one, so it waits for a callee's branch
+    for the whole of that transaction's timeout.
+
+    A branch that belongs to another cluster only causes a warning. Branches that are prepared after the check are left
+    for the running servers to finish.
 
     Args:
         cluster: A cluster object with which the database is registered, under the same name as in the application.

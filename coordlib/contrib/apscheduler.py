@@ -86,15 +86,15 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
 
     * Keep the default in-memory job store. A one-off job needs the same `run_date` in every process.
     * A run never starts before it is due by the cluster's date, but a scheduler whose clock is behind wakes up late.
-      It logs a warning if that clock is off by more than a minute. If the cluster's date goes back by more than a
-      minute, the schedules start afresh.
+      The scheduler logs a warning if its clock is off by more than a minute. If the cluster's date goes back by more
+      than a minute, the schedules start afresh.
     * A process claims a run only if it has a free worker, and gives up the claim if it then fails to start the run. A
       run is lost if the process is killed after claiming it.
     * A run is skipped if it follows the previous one sooner than the trigger allows, so `add_job(...,
       next_run_time=now)` does not run the job once per process. For an extra run, call `job.modify(next_run_time=now)`.
     * Every process receives `EVENT_JOB_SUBMITTED`, but only the one that runs the job receives `EVENT_JOB_EXECUTED` or
       `EVENT_JOB_ERROR`.
-    * The cluster forgets a run one week after the following run was due.
+    * The cluster keeps the record of a run until one week after the next run was due.
 
     Args:
         cluster: A `Cluster` or its import path. Defaults to a client that is configured from the environment.

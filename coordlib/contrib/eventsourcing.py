@@ -328,7 +328,7 @@ class Factory(persistence.InfrastructureFactory[TrackingRecorder]):
     are some differences from using a database:
 
     * Notification ids are the positions of the cluster's events, and increase in commit order. Snapshots and the events
-      of other applications leave gaps, which reading has to scan past.
+      of other applications leave gaps in the ids, and a reader has to scan past them.
     * Saving several aggregates is atomic, and their notifications are grouped by aggregate. A save inside a transaction
       commits with that transaction, and returns no recordings, because their ids are not known yet.
     * Saving an event with an older version raises `IntegrityError`. A snapshot older than the latest one is ignored.

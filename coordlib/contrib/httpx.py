@@ -164,8 +164,10 @@ class Transport(_installed.BaseTransport):  # type: ignore[misc]
     request is also refused if its service depends on whether the server resolves "." and ".." in its path.
 
     A redirect to an unlisted URL is refused even if the client would not follow it. That covers the statuses 307 and
-    308, and 301 unless the method is POST. With aiohttp, a 302 counts like a 301. The usual cause is a missing trailing
-    slash behind a gateway. If the redirect is deliberate, as for an upload, send the request in `coordlib.independent`.
+    308, and 301 unless the method is POST. With aiohttp, a 302 is treated like a 301. The usual cause of such a
+    redirect is a missing trailing slash behind a gateway. If the redirect is deliberate, as for an upload, send the
+    request in `coordlib.independent`.
+
     Clients resolve a literal ".." before coordlib sees the URL, so "/billing/../vouchers" is a request for the unlisted
     "/vouchers". Validate any input that you put in a path.
 

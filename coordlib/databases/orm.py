@@ -10,9 +10,9 @@ What `OrmBranch` adds is giving the connection back to the ORM at the right time
 until the commit has finished, as it would without coordlib. A callee must serve other requests while it waits for the
 decision. It therefore gives the connection back when it votes.
 
-An ORM cannot join MySQL or MariaDB at REPEATABLE READ, whose snapshot outlasts a provisional commit. The lookups that
-this affects cannot be recognised reliably from their text. coordlib does not reset the level, because that could
-silently weaken a request for SERIALIZABLE.
+An ORM cannot join MySQL or MariaDB at REPEATABLE READ, because the snapshot would outlast a provisional commit. The
+queries that this would affect cannot be recognised reliably from their text. coordlib does not reset the level, because
+that could silently weaken a request for SERIALIZABLE.
 """
 
 from __future__ import annotations

@@ -20,12 +20,12 @@ the driver's connection. `CHANGES` stands for all three. The adapters then call 
 
 The code of a request that has voted, such as a streamed body, is only refused writes. See `contrib.web.after_vote`.
 
-On PostgreSQL, a statement with an unknown function runs in read-only mode, so that the server judges it. MariaDB cannot
-switch modes inside a transaction, so there it is refused.
+On PostgreSQL, a statement with an unknown function runs in read-only mode, so that the server rejects it if it writes.
+MariaDB cannot switch modes inside a transaction, so on MariaDB such a statement is refused.
 
 An unregistered database counts as a replica if its server reports the same database name, and is a standby, read-only,
-or the primary itself. Each connection is asked once. Writable shards therefore stay readable, but another shard's
-replica may be refused too.
+or the primary itself. Each connection is asked once. Other shards therefore stay readable if they are writable, but a
+read from another shard's replica may be refused.
 """
 
 from __future__ import annotations

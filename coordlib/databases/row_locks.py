@@ -133,10 +133,11 @@ def locking_rows() -> AbstractContextManager[object]:
     The block follows the context, so it reaches `asyncio.to_thread` and `sync_to_async`, but not a thread pool or a new
     thread. In a request, locking ends when the response starts. The rest of this description applies to requests too.
 
-    A query locks the rows whose primary or unique key it compares with `=` or `IN`, in the order of the key, even in a
-    subquery or through a join's equality. An inherited model locks its parent's row first, if both are named and in the
-    same schema (in SQLAlchemy, name the child's class, not its `Table`). An `UPDATE` or `DELETE` by key that has a
-    subquery or a join locks its rows first, except in autocommit mode. These lock nothing:
+    A query locks a row if it compares the row's primary or unique key using `=` or `IN`, even in a subquery or through
+    an equality in a join. Rows are locked in key order. With model inheritance, the parent's row is locked first,
+    provided that both tables are listed as locked tables and are in the same schema. In SQLAlchemy, list the child's
+    class for this, not its `Table`. If an `UPDATE` or `DELETE` by key has a subquery or a join, it locks its rows
+    before it runs, except in autocommit mode. The following take no locks:
 
     * any other filter, such as a foreign key, a range, an expression or `= ANY(...)`;
     * a row that is loaded along with another, as by `select_related`;
@@ -144,27 +145,32 @@ def locking_rows() -> AbstractContextManager[object]:
     * an inline key other than an unsigned integer, a boolean, or a string of letters, digits and `_.:@-`;
     * a query with `SKIP LOCKED` or `NOWAIT`, beyond what it asks for itself.
 
-    A write after a read by key in autocommit mode, or from a replica, is refused. Django runs middleware, the rendering
-    of a `TemplateResponse` and `on_commit` hooks in that mode even with `ATOMIC_REQUESTS`, so load the row again with
-    `get()` in the `atomic()` block that writes it. This refusal misses older values that are written with `update()` or
-    `bulk_update()` after a second read, and can refuse harmless code, such as an insert after `exists()`. Making the
-    whole view atomic solves both. A distributed transaction cannot take over the lock of an earlier read, so begin it
-    first. Django's `TestCase` hides that refusal, whereas `TransactionTestCase` shows it.
+    A write is refused if it follows a read by key that ran in autocommit mode or on a replica. Even with
+    `ATOMIC_REQUESTS`, Django uses autocommit mode for middleware, for rendering a `TemplateResponse` and for
+    `on_commit` hooks. If you read a row there, load it again with `get()` in the `atomic()` block that writes it.
 
-    A read waits until the timeout of its distributed transaction. Outside one, it waits for `innodb_lock_wait_timeout`,
-    or for PostgreSQL's `lock_timeout`, which is 20 seconds unless you have set it. coordlib's settings end with the
-    database transaction.
+    This check is not exact. Once the table has been read again, it misses stale values that you write with `update()`
+    or `bulk_update()`. It can also refuse harmless code, such as an insert after `exists()`. Making the whole view
+    atomic solves both problems.
+
+    A distributed transaction cannot take over the lock of an earlier read, so begin the transaction before you read.
+    Django's `TestCase` hides the resulting refusal, whereas `TransactionTestCase` shows it.
+
+    In a distributed transaction, a read waits for a locked row until the transaction times out. Outside one, the wait
+    is limited by `innodb_lock_wait_timeout`, or by PostgreSQL's `lock_timeout`, which is 20 seconds unless you have set
+    it. Any settings that coordlib makes last only until the end of the database transaction.
 
     A SQLAlchemy session holds its locks until it commits, rolls back or closes. `refresh()` after a commit locks the
-    row again. A second session of the same request that needs one of those rows fails, on PostgreSQL after 3 seconds.
-    In FastAPI, use `Depends(get_session, scope="function")`, or the locks last until the background tasks have
-    finished. Do not use a blocking session in an `async def` handler, because the request that holds the row cannot run
-    while it waits.
+    row again. If a second session in the same request needs one of those rows, it fails. On PostgreSQL, that takes 3
+    seconds. In FastAPI, use `Depends(get_session, scope="function")`, or the locks last until the background tasks have
+    finished. Do not use a blocking session in an `async def` handler, because while that session waits for a row, it
+    blocks the event loop, and the request that holds the row cannot run.
 
-    An update of a locked row through a second connection waits for its own request. On MySQL and MariaDB, it fails
-    after `innodb_lock_wait_timeout`. In a distributed transaction, it can instead take effect on any server once the
-    transaction has timed out, unless coordlib refuses it. PostgreSQL's idle limit cannot end the wait while the first
-    connection stays busy, as with a half-read `COPY`, but a `lock_timeout` for your role can.
+    If a request locks a row and then updates it through a second connection, the update waits for the request's own
+    lock. On MySQL and MariaDB, it fails after `innodb_lock_wait_timeout`. In a distributed transaction, on any server,
+    the update can instead take effect once the transaction has timed out, unless coordlib refuses it. PostgreSQL's
+    `idle_in_transaction_session_timeout` cannot end the wait while the first connection stays busy, for example with a
+    half-read `COPY`. To cover that case, set a `lock_timeout` for your role.
 
     Raises:
         ConfigError: No tables are named, or a read in the block is not at READ COMMITTED. At start-up, it is raised for

@@ -49,10 +49,10 @@ class SQLite(ResourceBase[sqlite3.Connection]):
     call, replicated state or a guard in the same transaction raises `ResourceNotTwoPhase`. Locks may be held in or
     around it.
 
-    Even a read of replicated state is refused, because the commit could not check that the value is still current, so
-    read it before the block. A callee cannot enlist SQLite in its caller's transaction. Attached databases are refused,
-    because a commit over several files is not atomic in WAL mode. `synchronous` must be FULL, or EXTRA with the journal
-    mode DELETE.
+    Even reading replicated state is refused, because the commit could not check that the value is still current. Read
+    such values before the block. A callee cannot enlist SQLite in its caller's transaction. Attached databases are
+    refused, because a commit over several files is not atomic in WAL mode. `synchronous` must be FULL, or EXTRA with
+    the journal mode DELETE.
 
     Args:
         name: The name of the resource, which must be unique within the cluster object.

@@ -9,13 +9,18 @@ encoded CBOR, meaning its number of items and its longest list, and so cover eve
 Unlike `Limits`, the limits here are not part of the state. They never apply to a command that is already in the log,
 because a leader of an earlier version may have accepted it.
 
-Nor are they part of each command's annotations, because those also decide how a logged command is applied, and could be
-forgotten in a new one.
+These limits are not declared in each command's annotations either. The annotations also determine how a logged command
+is applied, and the author of a new command could forget to add the limits.
 
-Three requests can still take longer than an election timeout, because refusing them would break a documented use: a
-transaction that fills its 4 MiB with events, one with 4,096 locks and 64 branches, and the merge of a key that
-concurrent writes have grown to 4 MiB in an eventual map. Such a request may depose a leader, but that member then waits
-longer for its successor (see `raft.patience`), so the elections stop.
+Three kinds of request are accepted even though they can take longer than an election timeout, because refusing them
+would break a documented use:
+
+* a transaction that fills its 4 MiB with events;
+* a transaction with 4,096 locks and 64 branches;
+* the merge of a key in an eventual map that concurrent writes have grown to 4 MiB.
+
+Such a request may depose a leader. The deposed member then waits longer for its successor (see `raft.patience`), so the
+elections do not repeat indefinitely.
 """
 
 from __future__ import annotations

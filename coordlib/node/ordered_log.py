@@ -15,8 +15,8 @@ Before the leader answers a query, it must *confirm* that it is still the leader
 state. It does so by hearing from a quorum, or by relying on its lease. A *read* is any object by which the group
 identifies such a request for confirmation.
 
-A log reports through lists that the group empties, and not through callbacks, so that it has finished its step before
-the group reacts.
+A log reports what has happened by appending to lists, which the group drains. It does not use callbacks, so that it
+always finishes its step before the group reacts.
 
 To add another log, write a subclass of `MemberKernel` that creates it. The kernel needs a `MemberLog`, of which
 `Formation` is the shortest example, and a matching `Consensus`.

@@ -16,9 +16,10 @@ A patch that does not fit the installed version of its library is a *misfit*, an
 `check` raises from then on. coordlib calls `check` when a middleware, a database or a queue is set up, and again in
 every transaction.
 
-`ASGIMiddleware` fails the server's lifespan instead of raising, and only logs if there is none. Without
-`defer_until_commit()`, a misfit of a task queue refuses only a callee's attempts to send. What coordlib needs from
-django-rq, and from FastAPI for background tasks, is checked on first use.
+`ASGIMiddleware` does not raise for a misfit. It fails the server's lifespan instead, or only logs the problem if the
+server has no lifespan. If a task queue's patch is a misfit and `defer_until_commit()` is not in use, only a callee's
+attempts to send are refused. The parts of django-rq that coordlib relies on, and those of FastAPI's background tasks,
+are checked on first use.
 
 The web frameworks are patched because their signals, such as `got_request_exception`, omit the exceptions that a
 handler turns into a response. A half-finished request could then commit.

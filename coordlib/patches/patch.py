@@ -53,25 +53,26 @@ class When(Enum):
     """
     The moment at which a patch is applied.
 
-    The reference page shows each value with its docstring, which says when that is and then how to avoid the patch.
+    The reference page shows each value with its docstring. The first paragraph says when the patch is applied, and the
+    second says how to avoid it.
     """
 
     LOCKS = "cluster object"
     """
     When a cluster object is created or started, or at the first lock after the library was imported.
 
-    These patches let a lock protect rows. They cannot be avoided, but refuse nothing without a lock.
+    These patches let a lock protect rows. They cannot be avoided, but they never refuse anything unless you use a lock.
     """
     DECORATION = "first decorator"
     """
     When `@locked`, `@transactional` or `@leader_only` is first applied after the library was imported. coordlib then
     also searches the garbage collector's objects for existing routes, once.
 
-    Use `with` blocks.
+    Use `with` blocks instead of these decorators.
     """
     CALLBACK = "first callback"
     """
-    Before a handler, a callback of a watch or a lock, or a hosted service is first called after the library was
+    Before the first call of a handler, a watch or lock callback, or a hosted service, once the library has been
     imported.
 
     These patches cannot be avoided, but affect only those calls.
@@ -117,8 +118,8 @@ class When(Enum):
     """
     CHECK = "check"
     """
-    When you call `coordlib.testing.report_effects()`. It imports those of the libraries that are installed, and also
-    adds an audit hook.
+    When you call `coordlib.testing.report_effects()`. That function imports whichever of the libraries are installed,
+    and also adds an audit hook.
 
     Leave the check off, as it is by default.
     """

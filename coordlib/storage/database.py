@@ -16,10 +16,10 @@ SQLite on its own would fall short in three ways:
   bytes back over themselves and fsync them. This protects the main file too, because a page stays in the WAL until
   SQLite has copied it to the main file and fsynced it there.
 
-A damaged database raises `StorageCorrupt`, as a damaged log does, because a member that started without its eventual
-maps would lose flushed writes with no more than a warning. The checksums are our own because Python's `sqlite3` lacks
-SQLite's checksum VFS. A rollback journal would need four fsyncs for each commit, and segments like those of the log
-would need their own compaction.
+A damaged database raises `StorageCorrupt`, as a damaged log does. If the member started without its eventual maps
+instead, it would lose flushed writes with no more than a warning. The checksums are our own because Python's `sqlite3`
+lacks SQLite's checksum VFS. A rollback journal would need four fsyncs for each commit, and segments like those of the
+log would need their own compaction.
 
 The file format is described in docs/internals/formats-disk.md.
 """

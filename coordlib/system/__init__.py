@@ -16,34 +16,43 @@ their own names:
 * `triggers` runs set-up code for a library once the application has imported that library.
 * `uwsgi` decides when it is safe to start threads under uWSGI.
 
-The support for macOS is tested only under an imitation on Linux. It relies on these facts, which come from Apple's
-manual pages and open-source releases (xnu 11417.101.15, unless another project is named):
+macOS support is tested only against an imitation of macOS that runs on Linux. It relies on the facts below. Their
+sources, in parentheses, are Apple's manual pages and open-source releases. Source files are from xnu 11417.101.15
+unless another project is named.
 
-* Only F_FULLFSYNC flushes the drive, so it is always used. APFS, HFS, FAT and UDF support it (fsync(2), fcntl(2)).
-* `ftruncate` extends a file with zeros, and stands in for `posix_fallocate` (truncate(2)). During a `rename`, the new
-  name exists at all times (rename(2)). `statvfs` counts blocks in units of `f_frsize` (Libc: statvfs.c).
-* SEEK_DATA fails with ENXIO if there is no more data. Contrary to the manual, HFS+ fails with ENOTTY, and the whole
-  file is then read (lseek(2), vfs_syscalls.c; hfs: hfs_readwrite.c).
-* `dup` and `fork` share an `flock`, so it can be passed to the member's process (flock(2)). F_OFD_SETLK and F_SETLEASE
-  take other arguments than on Linux, and are not used (sys/fcntl.h).
+* Only F_FULLFSYNC flushes the drive's cache, so coordlib always uses it. APFS, HFS, FAT and UDF support it (fsync(2),
+  fcntl(2)).
+* `ftruncate` extends a file with zeros, so coordlib uses it in place of `posix_fallocate` (truncate(2)).
+* During a `rename`, the new name exists at all times (rename(2)).
+* `statvfs` counts blocks in units of `f_frsize` (Libc: statvfs.c).
+* SEEK_DATA fails with ENXIO if there is no more data. On HFS+, contrary to the manual, it fails with ENOTTY, in which
+  case coordlib reads the whole file (lseek(2), vfs_syscalls.c; hfs: hfs_readwrite.c).
+* Descriptors that are copied by `dup` or `fork` share the same `flock`, so a lock can be passed to the member's process
+  (flock(2)).
+* F_OFD_SETLK and F_SETLEASE take different arguments than on Linux, so coordlib does not use them (sys/fcntl.h).
 * CLOCK_MONOTONIC keeps running while the system sleeps (Libc: clock_gettime(3)).
-* RLIMIT_NOFILE is 256 by default, and should not exceed OPEN_MAX (getrlimit(2), sys/param.h, sys/syslimits.h). /dev/fd
-  lists the process's descriptors (fd(4)). `poll` does not support devices (poll(2)).
-* `prctl`, `epoll`, `eventfd` and `pidfd_open` do not exist (syscalls.master). `kern.bootsessionuuid` is a read-only
-  string, and serves as the boot id (kern_sysctl.c).
-* `kill(pid, 0)` succeeds for a zombie, and `killpg` fails with EPERM if only zombies remain (kern_sig.c). `ps -A -o`
-  has the columns `ppid` and `state`, in which Z is a zombie (adv_cmds: ps(1)).
-* IPC_RMID is 0 (sys/ipc.h), and `srand` seeds `rand` (Libc: rand(3)).
-* The path of a Unix socket has room for 104 bytes (sys/un.h). A full backlog gives ECONNREFUSED as a stale socket does,
-  so only the lock of `data_dir` tells them apart (uipc_usrreq.c).
-* Only Unix sockets have an inode (sys_socket.c, uipc_usrreq.c). `getpeername` and `setsockopt` fail with EINVAL after a
-  shutdown (uipc_syscalls.c, uipc_socket.c). Closing with an SO_LINGER of 0 drops the connection (tcp_usrreq.c).
-* SO_REUSEPORT promises no load balancing, and is not used (getsockopt(2)). Ephemeral ports start at 49152, and
-  TIME_WAIT lasts 30 seconds (netinet/in.h, netinet/tcp_timer.h).
+* RLIMIT_NOFILE is 256 by default, and should not exceed OPEN_MAX (getrlimit(2), sys/param.h, sys/syslimits.h).
+* /dev/fd lists the process's descriptors (fd(4)).
+* `poll` does not support devices (poll(2)).
+* `prctl`, `epoll`, `eventfd` and `pidfd_open` do not exist (syscalls.master).
+* `kern.bootsessionuuid` is a read-only string, which coordlib uses as the boot id (kern_sysctl.c).
+* `kill(pid, 0)` succeeds for a zombie, and `killpg` fails with EPERM if only zombies remain (kern_sig.c).
+* `ps -A -o` supports the columns `ppid` and `state`, and shows a zombie's state as Z (adv_cmds: ps(1)).
+* IPC_RMID is 0 (sys/ipc.h).
+* `srand` seeds `rand` (Libc: rand(3)).
+* The path of a Unix socket has room for 104 bytes (sys/un.h).
+* Connecting to a Unix socket fails with ECONNREFUSED both when its backlog is full and when it is stale, so only the
+  lock on `data_dir` can tell the two cases apart (uipc_usrreq.c).
+* Only Unix sockets have an inode (sys_socket.c, uipc_usrreq.c).
+* `getpeername` and `setsockopt` fail with EINVAL after a shutdown (uipc_syscalls.c, uipc_socket.c).
+* Closing a socket with an SO_LINGER of 0 drops the connection (tcp_usrreq.c).
+* SO_REUSEPORT does not guarantee load balancing, so coordlib does not use it (getsockopt(2)).
+* Ephemeral ports start at 49152, and TIME_WAIT lasts 30 seconds (netinet/in.h, netinet/tcp_timer.h).
 
-APFS is closed source, so it is not known how it reports holes, or what F_FULLFSYNC does for a directory. fork(2) also
-warns that system libraries may be unsafe in a child that does not call `exec`. A member's process forks once, before it
-starts a thread or resolves a name.
+APFS is closed source, so it is not known how it reports holes, or what F_FULLFSYNC does for a directory.
+
+fork(2) warns that system libraries may be unsafe in a child that does not call `exec`. A member's process forks only
+once, and does so before it starts a thread or resolves a host name.
 """
 
 from coordlib.system.clocks import CLOCK, monotonic_ms, nanosecond_clock

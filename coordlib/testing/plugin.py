@@ -188,24 +188,29 @@ def coordlib_clean_slate(request: pytest.FixtureRequest) -> None:
     Streams continue their numbering, and the ids of appends are remembered. If that matters, use `coordlib_cluster`.
 
     This empties maps and streams, and resets counters, latches, barriers, `keep_events`, consumer groups and
-    projections, including what wider fixtures have written. It fails if a consumer or a watch of this process has not
-    caught up after 30 seconds, and does not wait for those of other processes. These things carry over:
+    projections, including anything that fixtures with a wider scope have written. The fixture fails if a consumer or a
+    watch of this process has not caught up after 30 seconds, and does not wait for consumers or watches in other
+    processes. These things carry over:
 
     * An emptied stream has version 0 and matches `NO_STREAM`, but its next event continues the old numbering. A
       consumer's `lag()` counts the deleted events until it has passed them.
-    * `keep_history()` stays in force, and watches report the removals, so create a watch in the test that iterates it.
+    * `keep_history()` stays in force.
+    * Watches report the removal of the keys, so create a watch in the test that iterates over it.
     * Events that `keep_events()` has dropped still count as lost, so test retention with `coordlib_cluster`.
     * A projection that outlives a test does not call `on_live` again, and keeps its last `error`. An asynchronous
       handler or callback whose event loop was stopped continues in the next test.
-    * Event classes are remembered, except those of test modules, `conftest.py` and plugins. A clash of names therefore
-      fails a test, but only if one cluster object has used both classes.
+    * Event classes are remembered, except those that are defined in test modules, `conftest.py` and plugins. Two
+      classes with the same name can therefore fail a test, but only if the same cluster object has used both.
 
     With or without this fixture, `--coordlib-local` breaks the locks that a test has left held, and releases its
-    leases, elections, group memberships and `once_per` claims. It keeps those that were taken on import or by a wider
-    fixture, and those that match the setting `coordlib_keep`. It leaves a semaphore or a read lock alone while a wider
-    fixture is one of its holders. It also reopens the application's cluster objects, unless a fixture has closed one
-    during its set-up. A fixture that uses one in its teardown should call `start()` first. If tests share a
-    `TestClient`, do not enter another, because the end of its lifespan stops services for both.
+    leases, elections, group memberships and `once_per` claims. It keeps those that were taken on import or by a fixture
+    with a wider scope, and those that match the setting `coordlib_keep`. It leaves a semaphore or a read lock alone
+    while such a fixture is one of its holders.
+
+    `--coordlib-local` also reopens the application's cluster objects, except one that a fixture has closed during its
+    set-up. A fixture that uses a cluster object in its teardown should call `start()` first. If tests share a
+    `TestClient`, do not enter a second one, because the end of the second client's lifespan stops the services for
+    both.
     """
     _clean_slate_of(request).clean()
 

@@ -313,9 +313,9 @@ class Resource(Recoverable, Generic[C]):
     The methods may block, but each needs a timeout. Several threads may call them at the same time, and another process
     may finish the same branch concurrently.
 
-    The other methods are optional, but a store that reads from snapshots must override `Branch.has_snapshot`. If it has
-    an asynchronous driver, derive from `AsyncResource` and `AsyncBranch`. Otherwise, asynchronous transactions call
-    your methods on threads.
+    The other methods are optional, but a store that reads from snapshots must override `Branch.has_snapshot`. If the
+    store has an asynchronous driver, derive from `AsyncResource` and `AsyncBranch`. Otherwise, asynchronous
+    transactions call your methods on threads.
 
     Attributes:
         name: The name of the resource, which must be the same in every process that uses the same store.

@@ -17,14 +17,14 @@ transaction commits only if all of these hold:
    would not get the versions that it has assumed.
 3. No two parties have appended to a stream with the same `id=`.
 
-Sending the events with that reply needs no command or state of their own, and those of a duplicate execution never
-leave its process. The price is that the callee has to live until then, and that a service with events never commits in
-one phase. Storing them in the log before the vote would take another write while rows are locked, and a way to clean
-them up.
+Because the events travel in the reply to PREPARE, they need no command or replicated state of their own, and the events
+of a duplicate execution never leave the process that produced them. The drawbacks are that the callee must stay alive
+until that reply, and that a service with events never commits in one phase. Storing the events in the log before the
+vote would take another write while rows are locked, and would need a way to clean them up.
 
 A read that has missed a callee's events is found at the commit, because only then does the caller know the names of the
-callee's streams. A vote has room for a few dozen, so an earlier check would refuse harmless transactions once they
-grew.
+callee's streams. A vote has room for only a few dozen names, so a check that was based on the vote would refuse
+harmless transactions once they used more streams than that.
 
 This module does no I/O.
 """

@@ -15,9 +15,9 @@ The check relies on votes. A vote lists the branches that were prepared, which s
 databases that were only read. A callee's vote also covers the calls that it has made in turn. Each process checks only
 its own calls, so two calls in different processes are compared by the closest caller that they have in common.
 
-Votes list the databases that were only read because an UPDATE that misses an earlier call's row writes nothing.
-Databases are compared by their resource names. Comparing the servers' identities would also reject services that have
-separate schemas in one database, whose callers would then turn the check off.
+Votes also list the databases that were only read, because an UPDATE that misses an earlier call's row writes nothing,
+and so looks like a read. Databases are compared by their resource names. Comparing the servers' identities would also
+reject services that have separate schemas in one database, whose callers would then turn the check off.
 """
 
 from __future__ import annotations

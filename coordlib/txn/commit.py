@@ -23,12 +23,13 @@ beginning of a transaction, and none for an abort while its initiator is alive.
 With `read_only=True`, even a single participant votes, and the transaction rolls back if any has prepared a write. A
 resource that cannot prepare is asked through `Branch.has_written` instead. `SET TRANSACTION READ ONLY` would fail
 sooner, but the votes also cover custom resources, services and callees. A vote covers a whole branch and cannot
-attribute a write to a nested block, so a block that joins takes `read_only` from the outer transaction, as in Spring.
+attribute a write to a nested block. A nested block that joins the outer transaction therefore inherits its `read_only`
+setting, as in Spring.
 
-A commit neither waits indefinitely for a participant nor raises because of one that cannot be reached. The transaction
-has committed, so an exception would invite the caller to repeat it. If a database stops answering without closing its
-connection, the wait ends two seconds after the transaction's timeout. Such participants are logged, and listed in
-`tx.unfinished`.
+A commit does not wait indefinitely for a participant, and does not raise if a participant cannot be reached. The
+transaction has committed, so an exception would invite the caller to repeat it. If a database stops answering without
+closing its connection, the wait ends two seconds after the transaction's timeout. Such participants are logged, and
+listed in `tx.unfinished`.
 
 See `participants` for how a participant performs each step, `locks` for how the locks of a transaction are checked, and
 `recovery` for the work that remains when a participant cannot be reached.

@@ -16,8 +16,9 @@ its own: `api.transactions.agent` decides when each of the three runs.
 Invariant: a branch that the log has committed is never rolled back as a duplicate. A process that knows itself to be on
 an unrelated server leaves it pending. One that merely cannot find it leaves a record, in case the branch turns up.
 
-That record stays in the map `coordlib.swept` for a week, and the branch comes off the log's list, so its locks can pass
-on early. This also covers servers that were cloned from one image, whose transaction numbers look like proof.
+That record stays in the map `coordlib.swept` for a week. The branch is removed from the log's list, so its locks can
+pass on before it has committed. The record also protects branches on servers that were cloned from one image, where a
+transaction number from one server can look like proof on another.
 """
 
 from __future__ import annotations

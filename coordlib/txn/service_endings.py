@@ -13,8 +13,9 @@ Forgetting a branch after `KEEP_MS` refuses no valid call. A refused transaction
 ended, so it is older than the longest timeout. The times in the gtids play no part in this, because an initiator's
 estimate of the time can be far ahead or behind. The age is measured here, and does not follow a jump of the clock.
 
-Only the limits on memory can refuse a valid call. Beyond `ENDED_MAX` branches, the oldest is forgotten early. Beyond as
-many sessions, the last gtid of the least recent one becomes the limit for all.
+A valid call can only be refused when a memory limit is reached. If there are more than `ENDED_MAX` ended branches, the
+oldest is forgotten early. If more than `ENDED_MAX` sessions have forgotten branches, the least recent session is
+dropped, and its last forgotten gtid becomes the limit for all sessions.
 """
 
 from __future__ import annotations

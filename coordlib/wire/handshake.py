@@ -25,8 +25,9 @@ Every frame begins with 0xC1 and the wire version. CBOR follows, mostly in the C
 A COSE_Mac0 uses the "handshake mac" key, and names it by `EpochKeys.key_id` (keys.py). The layout of the hints never
 changes, so that nodes of any wire version can read them.
 
-WELCOME and the hints return on the connection that they answer, even between members. A node therefore learns why it
-was refused even if the other side cannot connect to it, and one handshake serves both members and clients.
+WELCOME and the hints are sent back on the connection on which the request arrived, even between members. A node
+therefore learns why it was refused even if the other side cannot connect to it, and one handshake serves both members
+and clients.
 
 Source: SIGMA with a pre-shared key, as in TLS 1.3 psk_dhe_ke.
 """

@@ -8,9 +8,9 @@ handshake (handshake.py), and for signing transactions that are *exported* to an
 The secret authenticates *the cluster*: any holder of it can pose as any node. A *client key* is a restricted substitute
 for the secret, which is limited by its `Claims`.
 
-Client keys are derived because a table of users in the log would need a quorum before any client could connect, even to
-ask why there is none. It would also have to survive restores and span shards. Certificates would add a signature scheme
-for the same result.
+Client keys are derived from the secret instead of being stored in the log. A table of users in the log would need a
+quorum before any client could connect, even a client that only wants to ask why there is no quorum. Such a table would
+also have to survive restores and span shards. Certificates would add a signature scheme for the same result.
 """
 
 from __future__ import annotations

@@ -12,9 +12,9 @@ thus use half of the limit, and the peers with the largest backlogs are closed f
 The backlog of a closed connection stays in memory until `poll` has read it, so it still counts. No new peer is admitted
 in the meantime, because otherwise a peer could add to the backlog by connecting again and again.
 
-What arrives between two checks can exceed the limit, and a connection that closes before the next check is not counted.
-The limit counts bytes on the wire, and tiny frames take up to five times as much memory. Members and clients that may
-write get eight times the limit, because the results of service calls can be large.
+The data that arrives between two checks can take a backlog over the limit, and a connection that closes before the next
+check is not counted. The limit counts bytes on the wire, and tiny frames take up to five times as much memory. Members
+and clients that may write get eight times the limit, because the results of service calls can be large.
 
 The check needs the byte counters that Linux keeps for TCP connections. Other connections have no limit.
 """

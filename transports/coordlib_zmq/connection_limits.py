@@ -5,10 +5,11 @@ Without them, any process that can reach the port could use up a member's file d
 every connection on its own thread, and buffers a handshake command of any size up to the frame limit. Both limits can
 therefore only be enforced afterwards: `Room` and `HandshakeGuard` choose connections, and the transport closes them.
 
-The check runs every 2 to 30 ms, depending on the number of unfinished handshakes, and only on Linux over TCP. In
-between, libzmq buffers up to 8 MiB per connection. It also reserves a message's announced size at once, which counts
-against `ulimit -v`. While a member is stalled, only the limit of `backlog` applies, and a few hundred new connections
-also pause the existing ones. While a starting member reads its log, connections are not limited at all.
+The check runs every 2 to 30 ms, depending on the number of unfinished handshakes, and only on Linux over TCP. Between
+checks, libzmq buffers up to 8 MiB per connection. It also reserves a message's announced size at once, which counts
+against `ulimit -v`. While a member is stalled, only the limit in `backlog` applies. If a few hundred new connections
+arrive during the stall, the existing connections also pause until it ends. While a starting member reads its log,
+connections are not limited at all.
 
 In the CURVE handshake (ZeroMQ RFC 26), each side first sends a greeting. The peer then sends HELLO, we answer WELCOME,
 and the peer sends INITIATE. Finally we either *admit* the peer with READY, or refuse it with ERROR.

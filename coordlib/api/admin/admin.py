@@ -80,9 +80,9 @@ class Admin:
 
         The setting is replicated: it applies to every member, and survives restarts and restores. At the limit, the map
         with the largest history loses its oldest changes. A larger history lets watches fall further behind and keeps
-        old revisions readable for longer, but each member needs about twice its size in memory. With many maps, a
-        member also keeps up to another `size_bytes` of the changes that other maps have pushed out, for about five
-        minutes or until it restarts. See also `Map.keep_history`.
+        old revisions readable for longer, but each member needs about twice its size in memory. With many maps, one
+        map's writes can push another map's changes out of the history. Each member keeps up to another `size_bytes` of
+        those changes, for about five minutes or until it restarts. See also `Map.keep_history`.
 
         Args:
             size_bytes: From 4 MiB to 1 GiB. Each change takes up the size of its key and its previous value, plus 280
@@ -104,8 +104,9 @@ class Admin:
         existing file is replaced only once the new one is complete and durable. The file is not encrypted, but only its
         owner can read it. Each shard is captured at a different moment, and the returned revision is that of shard 0.
 
-        The data and metadata of deleted events are overwritten with zeros. Their stream's name and their type, id, date
-        and size remain, as do any copies, such as a projection's view or the error text of a parked event.
+        The data and metadata of deleted events are overwritten with zeros. The backup still contains each deleted
+        event's stream name, type, id, date and size. It also contains any copies of the event's data, such as those in
+        a projection's view or in the error text of a parked event.
 
         Raises:
             NoQuorum: No leader responded.

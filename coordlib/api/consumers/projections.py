@@ -161,28 +161,30 @@ class Projection(_ProjectionBase, ThreadRunner):
 
     In a rolling deployment, a worker leaves the work to one that has additional handlers. If the view has already
     skipped events of such a type, the projection stops and reports that in `error`, until the view is rebuilt or the
-    projection is started with `accept_dropped=True`. Remove that argument afterwards, or it accepts the next gap too.
-    If each of two releases has a handler that the other lacks, the worker that started last does the work.
+    projection is started with `accept_dropped=True`. Remove that argument afterwards, or the projection will accept the
+    next gap too. If each of two releases has a handler that the other lacks, the worker that started last does the
+    work.
 
-    It also stops if events after its position are dropped, or if the view has events that were lost in a restore. After
-    a restore, build a new view, or empty its tables and delete its row from `coordlib_projections`.
+    A projection also stops if events after its position are dropped, or if the view has events that were lost in a
+    restore. After a restore, build a new view, or empty its tables and delete its row from `coordlib_projections`.
 
-    Events are applied in batches of up to 1,000, or 100 with a map, which shrink after a failure or a timeout. A hung
-    handler keeps the projection's lock. A frozen process blocks its successor until the timeout, or with SQLite until
-    it exits.
+    Events are applied in batches of up to 1,000, or up to 100 if the view is a map. Batches get smaller after a failure
+    or a timeout. A handler that hangs keeps holding the projection's lock. If the whole process freezes, its successor
+    is blocked until the timeout or, with SQLite, until the frozen process exits.
 
     If the view is in a database:
 
     * With SQLAlchemy, pass `engine.raw_connection` as `into`.
     * A handler cannot commit or roll back, nor run a statement that commits implicitly in MariaDB, such as `CREATE
       VIEW`. Except in SQLite, a failed statement fails the batch, unless it ran in a savepoint.
-    * A handler can read through a registered ORM, but does not see the batch's changes there. Writing through it is
-      refused, as is calling a stored routine of MySQL or MariaDB, unless you use `coordlib.independent()`.
-    * Other writes are not checked, and are repeated whenever the batch is: those to maps and streams, on unregistered
-      connections or a driver's own connection, in `on_live`, and in threads that lack the handler's context.
+    * A handler can read through a registered ORM, but does not see the batch's changes there. Writing through the ORM
+      is refused, as is calling a stored routine of MySQL or MariaDB, unless you use `coordlib.independent()`.
+    * Other writes are not checked, and are repeated whenever the batch is retried. This applies to writes to maps and
+      streams, writes on unregistered connections or a driver's own connection, writes in `on_live`, and writes in
+      threads that lack the handler's context.
 
     If the view is a map and the handlers write through an ORM, `wait` can return just before the rows are visible.
-    After a crash, the batch's rows then stay locked until recovery has finished its transaction.
+    If the process crashes, the batch's rows stay locked until recovery has finished the batch's transaction.
     """
 
     def position(self) -> int:

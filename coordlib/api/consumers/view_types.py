@@ -11,8 +11,9 @@ position at which they stopped doing so. A view that has a position but no recor
 Invariant: whenever the checkpoint moves, the labels with None are those of the worker that moves it. The record only
 changes under the projection's lock, when no earlier holder can still commit (see `ProjectionWorker._advance`).
 
-If `keep_events` has dropped some of the events to search, the worker warns and continues, because a rebuilt view would
-lack them too. It stops only if the handler was removed earlier, and the events since then are gone.
+If `keep_events` has dropped some of the events that need to be searched, the worker logs a warning and continues,
+because a rebuilt view would lack them too. The exception is a handler that was removed and is now back: the worker
+stops if the events from the time without that handler are gone.
 """
 
 from __future__ import annotations

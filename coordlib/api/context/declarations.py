@@ -46,8 +46,8 @@ def independent_calls() -> Iterator[None]:
     and that two SQLAlchemy engines for one database are independent of each other. Use a plain `with` in asynchronous
     code too.
 
-    The row of an API key is shared too. If a service updates it only occasionally, send one request outside the
-    transaction first.
+    Many services record when an API key was last used, which makes the key's row a shared row too. If a service updates
+    that row only occasionally, send one request outside the transaction first.
     """
     block_id = current_context.get().independent_calls_id or object()  # a nested block shares the outer block's id
     with changed_context(independent_calls_id=block_id):
@@ -80,9 +80,11 @@ def expecting(*results: int | type[Exception]) -> Iterator[None]:
 
     Nested blocks add up. Use a plain `with` in asynchronous code too.
 
-    GET, HEAD, OPTIONS and TRACE requests need no declaration. A repeat needs the same method, body and URL, or the
-    target of a redirect that keeps the method, and a streamed or multipart body must be the same object. For a hosted
-    service, it needs the same method and arguments.
+    GET, HEAD, OPTIONS and TRACE requests need no declaration.
+
+    To count as a repeat, an HTTP request must have the same method, body and URL as the original. The URL may also be
+    the target of a redirect that preserves the method. A streamed or multipart body must be the same object. A call to
+    a hosted service counts as a repeat if it has the same method and arguments.
 
     Args:
         results: HTTP statuses, and classes of coordlib's errors. A class includes its subclasses.

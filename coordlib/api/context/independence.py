@@ -5,7 +5,8 @@ Code finds out from context variables which transaction it works for. The block 
 them at its end, so that the code inside behaves as if there were no transaction.
 
 `independent()` and `independent_calls()` are context managers, so that they work with libraries that hide their HTTP
-client. A declaration covers only one block, or else "create these" followed by "confirm these" would pass the check.
+client. An `independent_calls()` declaration covers only the calls within one block. Otherwise, a block that creates
+some records followed by a block that confirms them would pass the check, although the second depends on the first.
 """
 
 from __future__ import annotations

@@ -9,9 +9,9 @@ A job with the context, as from `asyncio.to_thread` or `sync_to_async`, writes i
 Invariant: the transaction commits either all of a job's writes or none. A job that has written and is still running
 prevents the commit, and any other job can no longer write once that has been checked.
 
-A job is refused rather than given the context, because one that is never awaited would race with the vote, and commit
-only the part that happened to come first. The session from `tx.enlist()` works in any thread, because it names its
-transaction.
+coordlib refuses the writes of a job without the context instead of passing the context to it. A job that is never
+awaited would otherwise race with the vote, and only the writes that happened to come first would commit. The session
+from `tx.enlist()` works in any thread, because it is explicitly tied to its transaction.
 """
 
 from __future__ import annotations

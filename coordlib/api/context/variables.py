@@ -6,7 +6,7 @@ code's context variables, such as a request id for logging. So `HookRegistrar` c
 registered, and the captured values are restored while the hook runs.
 
 Hooks get only the thread-locals that the application declares, because an undeclared one may hold a connection.
-coordlib declares none on behalf of other libraries, whose names are private.
+coordlib does not declare the thread-locals of other libraries, because their names are private.
 """
 
 from __future__ import annotations

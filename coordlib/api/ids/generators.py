@@ -169,12 +169,14 @@ class Ids(_IdsBase):
     `window` seconds after a few minutes of use. If it expires while the generator is idle, the next call waits for a
     new window, usually with a different worker number.
 
-    Each name gets its own worker number until an eighth of the layout's are in use. From then on, the names of a
-    process share the numbers that it already has, and with them the layout's rate. A process that finds no free number
-    gets one that only other names use, and moves to a free one when it can. Until then, those names can mint the same
-    id. One name never repeats an id. A forked child obtains its own worker number.
+    Each generator name gets its own worker number until an eighth of the layout's worker numbers are in use. From then
+    on, a process's generators share the numbers that the process already has, and so also share the rate at which the
+    layout can mint ids. A forked child obtains its own worker number.
 
-    Timestamps start from the cluster's date and advance with this process's monotonic clock, so a jump of its wall
+    If no number is free, a process gets one that is in use only under other names, and moves to a free one when it can.
+    Until then, generators with different names can mint the same id. An id is never repeated under the same name.
+
+    Timestamps start from the cluster's date and advance with this process's monotonic clock, so a jump of the wall
     clock does not affect them.
     """
 

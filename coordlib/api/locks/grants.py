@@ -207,11 +207,11 @@ def cancel_task(grant: Grant) -> None:
     that has released the lock in the meantime is not cancelled.
 
     Do not `yield` inside the block, because the generator's consumer would get the `CancelledError`. With an `RLock`,
-    the innermost block raises `LockLost`: let it propagate, or the outer blocks continue without the lock.
+    the innermost block raises `LockLost`. Let that error propagate, or the outer blocks will continue without the lock.
 
-    If this function is both `on_suspended` and `on_lost`, the second cancellation can interrupt the clean-up that the
-    first one began. If an anyio timeout expires while the block is being stopped, you may get `LockLost` instead of
-    `TimeoutError`.
+    If you pass this function as both `on_suspended` and `on_lost`, the second cancellation can interrupt the clean-up
+    that the first one began. If an anyio timeout expires while the block is being stopped, you may get `LockLost`
+    instead of `TimeoutError`.
     """
     if isinstance(grant, Grant):
         grant._acquisition.cancel_holders()

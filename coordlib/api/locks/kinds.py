@@ -90,8 +90,9 @@ class RLock(_Reentrant, Lock):
     acquired it, or the task if that thread runs an event loop, together with its `contextvars` context.
 
     A WSGI worker, a Celery worker or a plain thread pool runs all of its jobs in one context, so release the lock in
-    the job that acquired it. To catch that mistake, a thread gets `UsageError` if it calls `acquire()` on two objects
-    for the same lock, outside any `with` block for it. A reentrant lock cannot be handed over.
+    the job that acquired it. To catch a missing release, coordlib raises `UsageError` if a thread calls `acquire()` on
+    two different objects for the same lock, outside any `with` block for that lock. A reentrant lock cannot be handed
+    over to another thread or task.
     """
 
     # `threading.Condition` uses these methods to release the lock completely while it waits. It passes the result of
@@ -208,10 +209,10 @@ class RWLock(_RWLockBase[Lock]):
     Readers and writers wait in the same queue, so neither can starve. A reader cannot become the writer without
     releasing the lock first.
 
-    If a writer is waiting, a read inside another read shares the outer grant, with its token and its `ttl`. That
-    includes tasks and threads that inherit the block's context, but not the jobs of a plain thread pool, which wait
-    behind the writer. A nested `acquire(False)` then returns None, and a nested read through another cluster object
-    raises `UsageError` unless it has a timeout.
+    If a writer is waiting, a nested acquisition of the read lock shares the outer grant, including its token and its
+    `ttl`. This also applies in tasks and threads that inherit the outer block's context. It does not apply in the jobs
+    of a plain thread pool, which wait behind the writer. While a writer is waiting, a nested `acquire(False)` returns
+    None, and a nested read through another cluster object raises `UsageError` unless it has a timeout.
     """
 
     def __init__(self, spec: LockSpec) -> None:

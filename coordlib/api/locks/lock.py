@@ -372,18 +372,23 @@ class Lock(LockBase):
     the block is already raising another exception.
 
     Ctrl-C, an exception from a signal handler and a task's cancellation all release the lock or withdraw the request.
-    During an outage, that release can take up to `request_timeout`. As with `threading.Lock`, a signal handler that
-    raises in the few instructions at either edge of a `with` block leaves the lock held. If your program continues
-    after such exceptions, as after Celery's soft time limit, use `Cluster.locked` or a `ttl`, and avoid `RLock`.
+    During an outage, that release can take up to `request_timeout`. As with `threading.Lock`, the lock stays held if a
+    signal handler raises during the few instructions that enter or leave a `with` block. If your program keeps running
+    after such exceptions, as a Celery worker does after a soft time limit, use `Cluster.locked` or a `ttl`, and avoid
+    `RLock`.
 
     To hand a lock over to another thread or task, acquire it through a new lock object and pass that object along.
-    `asyncio.shield` runs its argument in another task, which counts as a hand-over, so use `acquire(timeout=...)`
-    instead with a shared lock object, an `RLock` or `cancel_task`.
+    `asyncio.shield` runs its argument in another task, so shielding an acquisition counts as a hand-over. If tasks
+    share the lock object, or if you use an `RLock` or `cancel_task`, call `acquire(timeout=...)` instead of shielding
+    it.
 
     In a generator, including a FastAPI dependency, create the lock object where you enter it. A shared object cannot
-    tell which generator's block is ending, so a `LockLost` may reach the wrong one, or one may release another's
-    permit. The garbage collector may finalise a generator on coordlib's own threads. There, releasing, resigning,
-    leaving a group, rolling back and `close()` finish in the background, and other calls raise `UsageError`.
+    tell which generator's block is ending, so `LockLost` may be raised in the wrong generator, or one generator may
+    release another's permit.
+
+    The garbage collector may finalise a generator on one of coordlib's own threads. On such a thread, releasing a lock,
+    resigning, leaving a group, rolling back and `close()` all finish in the background. Any other call raises
+    `UsageError`.
 
     These are the other differences from the locks of `threading` and `asyncio`:
 
@@ -419,8 +424,9 @@ class Lock(LockBase):
         Args:
             blocking: Whether to wait if the lock is held.
             timeout: The number of seconds to wait for other holders, or None for no limit. The default is the timeout
-                of the lock object. In addition, each reply of the cluster may take up to `request_timeout`. After a
-                restart of the leader, a reply about a dead holder's lock can take up to `session_ttl` longer.
+                of the lock object. In addition, each reply of the cluster may take up to `request_timeout`. If the
+                leader has restarted and the lock's holder has died, a reply can take up to `session_ttl` longer than
+                that.
 
         Raises:
             NoQuorum: The cluster was unreachable until the timeout. Nothing was requested.
@@ -429,7 +435,8 @@ class Lock(LockBase):
             SessionExpired: The session expired, and either the timeout is over or the caller lost another lock with it.
             StaleGrant: The lock was broken as soon as it was granted.
             QuotaExceeded: The lock has 10,000 waiters, this process holds or waits for 4,096 locks, or the cluster has
-                200,000. Near that number, garbage collection can pause a member for long enough to cause an election.
+                200,000 locks. Near that last limit, garbage collection can pause a member for long enough to cause an
+                election.
             TransactionAborted: The enclosing transaction timed out or has a conflict. See `Cluster.lock`.
             UsageError: There is no timeout, and the wait could never end: an enclosing block holds the lock, or a task
                 of the event loop that this call would block holds it or is ahead in the queue. The same goes for a

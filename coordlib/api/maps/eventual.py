@@ -411,7 +411,8 @@ class EventualMap(_EventualMapBase[K, V]):
     processes can reach each other. `resolve=` determines the outcome of concurrent writes to the same key (see
     docs/guide/maps.md). Values are lists with "keep-all" and "set", and integers with "counter". With "max"
     and "min", numbers sort before strings. A set compares its elements as stored, so `1` and `1.0` differ. With
-    last-writer-wins, a write always wins over those that its process has seen. A map's strategy is permanent.
+    last-writer-wins, a write always wins over those that its process has seen. A map's strategy cannot be changed
+    later.
 
     A write becomes durable shortly after it returns, when it reaches a member's disk (or etcd, if the log is stored
     there). Call `flush` to wait for that. `close()` waits until one member has the write, but for at most a second if
@@ -422,29 +423,35 @@ class EventualMap(_EventualMapBase[K, V]):
     waits too, but continues after a second of silence. Writes that depend on the stored value count as reads:
     `setdefault`, `pop`, `popitem`, `clear`, `discard`, and a deletion unless the strategy is last-writer-wins.
 
-    A large map may take up to a minute to load, or `request_timeout` if that is longer. Its remembered deletions are
-    loaded too. Any member will do, unless it is new or has lost its disk and has not reached a majority yet. The new
-    copy can lack the latest writes without a warning, and a write cannot preserve the unknown fields of a value that
-    has not arrived.
+    A large map may take up to a minute to load, or `request_timeout` if that is longer. The records of its deleted keys
+    are loaded too. A map can be loaded from any member, except one that is new or has lost its disk and has not yet
+    reached a majority. A newly loaded copy can lack the latest writes, without any warning. If a key's value has not
+    arrived yet, a write to that key cannot preserve the value's unknown fields.
 
     Eventual maps have these limits:
 
-    * A key can be 4 KiB long, and its state 256 KiB. Every change sends the whole state, so limit a set to a few
-      hundred elements. Except with last-writer-wins, the state grows with each start of a cluster object that writes to
-      the key, by 31 bytes for a counter. Deleting the key frees that space only after three days.
+    * A key can be 4 KiB long, and its state (the value and its merge metadata) can take 256 KiB. Every change sends the
+      whole state, so limit a set to a few hundred elements. Except with last-writer-wins, the state also grows each
+      time a newly started cluster object writes to the key. For a counter, it grows by 31 bytes. Deleting the key frees
+      that space only after three days.
     * All eventual maps together can hold 256 MiB, and twice that including remembered deletions. Each key and each
-      deletion takes about 300 bytes extra. Each process checks this independently, so concurrent writes can exceed it.
-    * A cluster object can use 4,096 eventual maps in its lifetime, so do not create one for each user. It notices that
-      a name is used at two levels only for the first 10,000 names of each.
-    * Deletions are remembered for three days, or longer if clocks are wrong. A process that was cut off for longer
-      reloads everything, and loses its older writes that reached only a minority. Start such a member while an
-      up-to-date one is reachable, because deleted values can return if it forms a majority with empty members.
-    * Once deletions take 16 MiB, expired keys are forgotten at once, so prefer a `ttl` to deleting very many keys. An
-      older write that arrives afterwards is then treated as new. The deletion of a missing key is then forgotten after
-      an hour, or at once if deletions take 128 MiB.
+      deletion takes about 300 bytes extra. Each process checks the limit independently, so concurrent writes can exceed
+      it.
+    * A cluster object can use 4,096 eventual maps in its lifetime, so do not create one for each user.
+    * A cluster object detects that a name is used both for an eventual map and at another consistency level, but it
+      only remembers the first 10,000 names of each kind.
+    * Deletions are remembered for three days, or longer if clocks are wrong. A process that was cut off for longer than
+      that reloads everything, and loses those of its older writes that reached only a minority. If a member has been
+      away for that long, start it while an up-to-date member is reachable. If it first forms a majority with members
+      that have no data, deleted values can come back.
+    * Prefer a `ttl` to deleting very many keys, because expired keys are forgotten immediately once the remembered
+      deletions take 16 MiB. If an older write to a forgotten key arrives afterwards, it is treated as new. Above the
+      same threshold, the deletion of a key that did not exist is forgotten after an hour. Above 128 MiB, it is
+      forgotten immediately.
 
-    A process exchanges changes with one member, preferably on its own host. It switches to another without losing
-    writes if that member is silent for 2 to 4 seconds or cut off for 5, and switches back 10 seconds after it recovers.
+    A process exchanges changes with one member, preferably on its own host. If that member is silent for 2 to 4 seconds
+    or cut off for 5 seconds, the process switches to another one without losing writes. It switches back 10 seconds
+    after the first member recovers.
     """
 
     def flush(self, *, timeout: float | None = -1) -> None:

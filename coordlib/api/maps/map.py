@@ -99,25 +99,28 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
     * Every field is stored, including those with `init=False` and the unset fields of a pydantic model.
     * An `OrderedDict` keeps its order, but comes back as a dict unless a pydantic model declares it.
     * A constraint such as `PositiveInt` is checked only by a pydantic class or msgspec struct that declares it.
-    * A datetime keeps its `ZoneInfo`, and gets one in place of a named zone of dateutil or pendulum. Of other zones,
-      only the UTC offset is kept, and a time in the hour in which the clocks change may be refused.
-    * A `time` can have a fixed offset, but no `ZoneInfo`. Like a `timedelta`, it cannot share a union with `str`.
-    * A field of a generic base class also takes scalars that do not fit the type argument.
+    * A datetime keeps its `ZoneInfo`. A named zone from dateutil or pendulum comes back as a `ZoneInfo`. For any other
+      zone, only the UTC offset is kept, and a time in the hour in which the clocks change may be refused.
+    * A `time` can have a fixed offset, but no `ZoneInfo`. Neither `time` nor `timedelta` can be in a union with `str`.
+    * A field that is inherited from a generic base class also accepts scalars that do not match the type argument.
     * Type checkers need to support PEP 747 to infer a `value_type` that is not a class, such as `int | None`.
 
-    If the `value_type` contains classes, each write first reads the stored value, in order to preserve fields that
-    exist only in another version of the class. In a transaction, that read can cause a conflict. There are some limits:
+    If the `value_type` contains classes, each write first reads the stored value, in order to preserve its *unknown
+    fields*: those that exist only in another version of the class. In a transaction, that read can cause a conflict.
+    There are some limits:
 
     * Unknown fields are lost if you store the object under another key or in another field, or if a plain `put`
-      overwrites a concurrent write. Modifying an item of a list or a set that has unknown fields raises
+      overwrites a concurrent write. If an item of a list or a set has unknown fields, modifying that item raises
       `ValueUnreadable`.
     * A field that you remove from the class stays stored, until you rewrite the values without a `value_type`.
     * A pydantic field is stored under its name, and read from an alias only if that name is missing. An
       `alias_generator` is not applied to a TypedDict or an ordinary dataclass.
     * A pydantic model with `extra="allow"` has no unknown fields, so writing a new object erases the extra ones.
-    * The old version may mistake a class that you add to a union for another, unless each has a `Literal` field.
+    * If you add a class to a union, the old version of your code may mistake it for another class in the union, unless
+      each class has a `Literal` field.
     * Reading a value that does not fit the class raises `ValueUnreadable`, and a watch's callback skips it with a
-      logged error. To overwrite it, delete it first, or write a value that has all of its fields and items.
+      logged error. To overwrite such a value, either delete it first, or write a value that has all the fields and
+      items of the stored one.
     """
 
     # -- reading
@@ -255,9 +258,10 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
             for change in rates.watch(since=since):
                 ...
 
-        With asyncio, `async with` waits for the cluster as this method does, but `watch()` alone does not. Such a watch
-        sees every later write through the same cluster object, and other writes from the moment the cluster answers. If
-        that takes more than a second, a callback receives every key first.
+        With asyncio, entering the watch with `async with` waits for the cluster, as this method does, but just calling
+        `watch()` does not. A watch that has not waited still sees every later write through the same cluster object. It
+        sees other writes from the moment the cluster answers. If that answer takes more than a second, the `on_change`
+        callback first receives every current key.
 
         Args:
             prefix: Watch only the keys that start with this prefix, such as "user/".
@@ -267,7 +271,8 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
                 logged and the watch continues. While no member is reachable, the watch logs a warning and waits.
                 If it cannot begin within `request_timeout` (at most 10 seconds), or an earlier watch is still waiting
                 after that time, this method returns anyway. Unless `since` is given, the watch then begins with a
-                reload when the cluster answers. See docs/guide/frameworks.md#starting. Each call has its own context.
+                reload when the cluster answers. See docs/guide/frameworks.md#starting. Each call of the callback has
+                its own context variables.
             on_reload: A function to call if changes have been dropped from the history before `on_change` received
                 them. The watch logs a warning, calls this function, and reloads the map. `on_change` then receives
                 every current key, and a removal for each missing key that it has received or that existed when the

@@ -91,7 +91,7 @@ class Change(NamedTuple, Generic[K, V]):
     All changes made by one command or transaction have the same revision. `time` is the cluster's time in UTC. It can
     move backwards, so use `revision` to order changes.
 
-    ABSENT is false in a condition, so use `is` to tell it from a stored None or 0.
+    ABSENT is falsy, so compare with `is` to distinguish it from a stored None or 0.
     """
 
     revision: Revision
@@ -602,9 +602,9 @@ class Watch(WatchBase[K, V], FeedIterator[Change[K, V]]):
     `close()` never waits. Nor does a `with` block in a coroutine, which must not block its event loop. Entering such a
     block under a lock or an election therefore raises FlavourError.
 
-    A watch switches to another member if its own is silent, cut off or behind. A burst of writes that is larger than
-    the whole history makes even an up-to-date watch fall behind. A watch with a callback keeps its keys in memory, so
-    that it can report removals after a reload.
+    A watch switches to another member if the one that it is using stops responding, is cut off or falls behind. A burst
+    of writes that is larger than the whole history makes even an up-to-date watch fall behind. A watch with a callback
+    keeps its keys in memory, so that it can report removals after a reload.
     """
 
     needs_loop = False
@@ -676,7 +676,8 @@ class AsyncWatch(WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
     key first if the reply takes more than a second, and only logs that `since` is beyond the history. Leaving the block
     waits for a running callback, even if the task is cancelled, and never cancels the callback.
 
-    A callback starts with the context of the code that called `watch()`, until the watch resumes after a restart.
+    A callback starts with the context variables of the code that called `watch()`. This no longer applies once the
+    watch has resumed after a restart.
     """
 
     needs_loop = True

@@ -302,8 +302,8 @@ class Election(_ElectionBase[Lock]):
         """
         Return an iterator that yields the current leader, and then the changes of the leader or its payload.
 
-        A slow loop may skip some leaders, but always receives the latest. It may receive None between two leaders, and
-        sees a change slightly later than `leader` does.
+        A slow loop may skip some leaders, but always receives the latest one. The iterator may yield None between two
+        leaders, and reports a change slightly later than `leader` does.
         """
         return Observer(self._node, self._prefix, _leader_of)
 

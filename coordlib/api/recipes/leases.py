@@ -192,10 +192,10 @@ class Lease(_LeaseBase):
     expires. A lease and a lock with the same name do not exclude each other. Its methods take effect immediately, even
     inside a transaction, and a rollback does not undo them. A function that may be retried therefore cannot `acquire`.
 
-    Keep the lease whenever a task's message will run again, as after Celery's `retry()`, because the message carries
-    the same key. If a broker may deliver a message twice and the copies must not overlap, also take a lock in the task.
-    `coordlib maps list coordlib.lease` lists the leases, and `coordlib maps delete coordlib.lease NAME` releases one by
-    force.
+    Do not release the lease if the task's message will run again, as it does after Celery's `retry()`, because the
+    message still carries the same key. If a broker may deliver a message twice and the copies must not overlap, also
+    take a lock in the task. `coordlib maps list coordlib.lease` lists the leases, and
+    `coordlib maps delete coordlib.lease NAME` releases one by force.
 
     Every method may raise `NoQuorum`, after which nothing has changed. The methods that write may also raise
     `CommitTimeout` or `LeadershipLost`, after which the change may or may not have happened.

@@ -91,24 +91,27 @@ class Aggregate:
       are applied. You do not need to when you add an upcaster, or change the names, types or defaults of fields at any
       depth. Without it, the first load replays all events, and uses a snapshot only if some are gone or unreadable.
 
-    Snapshots are stored in the stream, as events of the type "$snapshot". Once a load has to start from one, a
-    corrected event method applies only to the later events. Subclasses do not inherit `schema`. A class without it
-    writes its snapshots as schema 1, so begin with 2 if you have ever corrected an event method. A state that would not
-    be restored exactly, such as an int in a float field, a `defaultdict` or a list that two fields share, gets no
-    snapshot, and a warning gives the reason.
+    Snapshots are stored in the stream, as events of the type "$snapshot". When a load has to start from a snapshot, a
+    correction to an event method affects only the events after that snapshot. A class that does not declare `schema`
+    writes its snapshots as schema 1, so if you have ever corrected an event method, start with `schema` 2. Subclasses
+    do not inherit `schema`.
+
+    No snapshot is written if the state would not be restored exactly, and a warning gives the reason. Examples are an
+    int in a float field, a `defaultdict`, and a list that two fields share.
 
     Fields and arguments can have any type that is valid as a map's `value_type`. An event method cannot record another
-    event, and an aggregate that you construct during an edit records none, so give a parent and its child one `edit`
-    each, in one transaction.
+    event, and an aggregate that you construct during another aggregate's edit records no events. To change a parent and
+    its child together, use a separate `edit` for each, inside one transaction.
 
     Event methods can be inherited from a base class or a mixin, which needs `@dataclass` if it has fields. If `Order`
     inherits `cancelled` from `Document`, the event is stored as "Document.cancelled":
 
-    * In `types` or `handlers`, `Document.cancelled` selects it in every stream, and `Order.cancelled` in the streams of
-      `Order` and its imported subclasses. If both match, the nearest class wins. Deploy a new subclass to the workers
-      first, because they skip an unknown category with a warning.
-    * An override needs its own decorator, can call `super().cancelled()`, and is a new type. To keep the old type,
-      declare it with `@coordlib.event("Document.cancelled")` and the same upcasters.
+    * In `types` or `handlers`, `Document.cancelled` selects that event in every stream. `Order.cancelled` selects it
+      only in the streams of `Order` and of those subclasses that have been imported. If both match, the nearest class
+      wins. Deploy a new subclass to the workers first, because they skip the events of an unknown category with a
+      warning.
+    * A method that overrides it needs its own decorator, and can call `super().cancelled()`. The override is a new
+      event type. To keep the old type, declare it with `@coordlib.event("Document.cancelled")` and the same upcasters.
     * A subclass of an event class is also a new type. If two aggregates have a method for one event class, either
       method selects the events of both.
 

@@ -55,10 +55,14 @@ def event(target: Any = None, /, *, upcasters: Sequence[Upcaster] = (), formerly
     time the aggregate is loaded, so it must only assign to the aggregate and must not depend on anything else. If the
     method's only argument is an instance of a declared event class, that instance is the event.
 
-    Two classes share a name on purpose if both declare it, and a class can always be redefined. coordlib only logs a
-    warning if just one declares the name, if a subclass has the name of its base, if both have it in `formerly`, if
-    unrelated aggregates declare it for their methods, or if both are used only within one stream, category or
-    aggregate.
+    To let two classes share a name, declare that name explicitly on both. Redefining a class is always allowed. In the
+    following cases, a name clash logs a warning instead of raising an error:
+
+    * Only one of the two classes declares the name explicitly.
+    * A subclass has the same name as its base class.
+    * Both classes list the name in `formerly`.
+    * Methods of unrelated aggregates declare the same name.
+    * Both classes are used only within a single stream, category or aggregate.
 
     Args:
         name: The stored name of the type, passed by position, as in `@coordlib.event("Deposited")`. It defaults to the

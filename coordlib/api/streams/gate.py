@@ -15,10 +15,12 @@ The gate asks the leader of the event's shard, because that shard recorded the d
 transaction that is missing from its list has therefore finished, and cannot merely be undecided. The gate ignores the
 branches of the pseudo-resource `LISTENERS`, which only notify a called application of the outcome, and have no rows.
 
-The state machine does not hold events back itself, because its snapshots would need the position of each pending
-transaction, whereas a gtid in the event survives snapshots and backups unaided. The wait has no timeout, because both
-delivering the event and skipping it would be wrong. Direct reads do not wait, because a stream's events must agree with
-its version, or the next append would conflict.
+Holding events back in the state machine would require its snapshots to store the position of each pending transaction.
+A gtid that is stored in the event survives snapshots and backups with no extra work.
+
+The gate waits without a timeout, because after a timeout it would be wrong either to deliver the event or to skip it.
+Direct reads of a stream do not wait, because the events that they return must agree with the stream's version, or the
+next append would conflict.
 """
 
 from __future__ import annotations

@@ -202,8 +202,8 @@ class Stream(_StreamBase):
         New backups omit the events' data and metadata. The members' disks keep them until `Admin.keep_events` drops
         the events.
 
-        A subscription may still deliver events that it has already fetched, or if its member is slightly behind.
-        Projections keep whatever they have stored.
+        A subscription may still deliver the deleted events if it has already fetched them, or if its member is slightly
+        behind. Projections keep whatever they have stored.
 
         Raises:
             VersionConflict: The stream is not at the expected version. Nothing was changed.

@@ -19,10 +19,12 @@ the commit. It then adds a `Listener` to its branch, which is a participant with
 
 A callee's events stay in its branch until its caller asks for them (see `coordlib.txn.callee_events`).
 
-A handler that has failed prepares too, because only a vote shows for certain whether a database has written. If it has,
-it is rolled back at once. A request with an unsafe method (RFC 9110 §9.2.1) that ends in a 5xx votes no even if it has
-written nothing, because a handler whose database is down fails before its first write. A block around a failed view
-raises if anything was written, because a block that ends normally promises that its writes have committed.
+The branch is prepared even if the handler has failed, because only a vote shows for certain whether anything was
+written to a database. A database with writes is then rolled back immediately.
+
+A request with an unsafe method (RFC 9110 §9.2.1) that ends in a 5xx votes no even if it has written nothing, because a
+handler whose database is down fails before its first write. A transaction block around a failed view raises if anything
+was written, because a block that ends normally promises that its writes have committed.
 """
 
 from __future__ import annotations

@@ -103,8 +103,9 @@ class ExportedCall:
 
     The transaction cannot commit until the other application has voted in favour and its vote is passed to `receive`.
 
-    Send the vote with every response, including errors, and receive it before you look at the status. Otherwise a
-    harmless "not found" aborts the transaction, and a conflict is not retried. Here are both sides of a call::
+    The callee must send its vote with every response, including errors, and the caller must pass the vote to `receive`
+    before it looks at the status. Otherwise a harmless "not found" aborts the transaction, and a conflict is not
+    retried. Here are both sides of a call::
 
         def serve(header, sku):  # the callee returns a status and a vote
             try:
@@ -128,7 +129,7 @@ class ExportedCall:
 
     Both sides must use the same name for the call. To talk to coordlib's middleware or transport, use the HTTP method
     as the name, and the headers `Coordlib-Transaction` and `Coordlib-Vote`. Call `cluster.start(wait=False)` when your
-    server starts, so that it recovers the branches of its predecessor.
+    server starts, so that it recovers any branches that the previous server process left prepared.
 
     If the request fails because the transaction has timed out, the `with` block raises `TransactionAborted` instead.
 

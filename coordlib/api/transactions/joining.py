@@ -259,12 +259,17 @@ class CalleeTransaction(_CalleeBase, Transaction):
     `on_commit` and `on_abort` hooks run in this process when the outcome arrives, and are lost if the process dies
     first.
 
-    If it appends events, the commit checks every stream that it has read, and has a conflict if one has changed. A
-    stream gets the events of the caller and its callees in the order of their appends and calls. A read that has missed
-    another side's events usually aborts the transaction only at the commit. The caller fetches the events after the
-    vote, and they count towards its limit of 4 MiB. With shards, their streams need the same tag as the caller's maps
-    and streams. If the block reads more than 64 keys, they count as their whole maps when they are compared with the
-    caller's pending changes.
+    If the block appends events:
+
+    * The commit checks every stream that the block has read, and fails with a conflict if any of them has changed.
+    * A stream receives the events of the caller and its callees in the order in which the appends and calls were made.
+    * If the caller or a callee reads a stream and misses events that another of them has appended, the transaction
+      aborts, but usually not until the commit.
+    * The caller fetches the events after the vote, and they count towards the caller's limit of 4 MiB.
+    * With shards, the events' streams need the same tag as the caller's maps and streams.
+
+    The block's reads are compared with the caller's pending changes. If the block reads more than 64 keys, this
+    comparison treats it as having read the whole of each of those maps.
 
     `ExportedCall` shows how to handle errors. The middlewares' `paths` and `report_effects` do not apply here.
 

@@ -8,9 +8,9 @@ as a `ServiceError`.
 
 Source: the `throws` clause of Apache Thrift.
 
-Both sides declare the exceptions. The host decides which may leave it with their data, and the caller decides which
-classes may be instantiated, so a bare class name is enough to match them. Matching against whichever classes are loaded
-would make the result depend on the caller's imports.
+Both sides declare the exceptions. The host's declaration decides which exceptions may be sent with their data, and the
+caller's decides which classes may be instantiated. A bare class name is therefore enough to match the two. Matching
+against whichever classes are loaded would make the result depend on the caller's imports.
 """
 
 from __future__ import annotations

@@ -61,29 +61,39 @@ class Service(_ServiceBase):
 
     A call that is cancelled or interrupted is dropped if it has not been sent yet. Otherwise, it may still run.
 
-    Arguments and results can be nested 12 levels deep, but arguments only 10 if the call does not use the method's
-    annotations. A caller that lacks an object's class sends and receives it as a dict, and missing fields get their
-    defaults. Dicts keep their order, and the unset fields of a pydantic model stay unset, unless the model is in a set.
+    Arguments and results can be nested 12 levels deep. If the call does not use the method's annotations, arguments are
+    limited to 10 levels. A caller that does not have an object's class sends and receives the object as a dict, and
+    missing fields get their defaults. Dicts keep their order. The unset fields of a pydantic model stay unset, unless
+    the model is in a set.
 
     The host refuses an argument that does not fit its annotation, with a `ServiceError` whose `type_name` is
-    "UsageError". Validators in an annotation never change the argument, those that take a `ValidationInfo` are not run,
-    and a field that has its class's default is not checked. An unknown field is ignored if it is None or empty and the
-    caller's class has no other default, or if it is False or zero and that is the caller's default. A pydantic model
-    with `extra="allow"` accepts any field.
+    "UsageError". Validators in an annotation never change the argument, and those that take a `ValidationInfo` are not
+    run. A field whose value is the default of its class is not checked.
 
-    In a transaction, a resent call still runs only once, and concurrent calls to one service run one at a time. The
-    method reads the committed state of maps and counters, and those reads are not checked at the commit. If it reads
-    more than 4,096 keys, they count as their whole maps when they are compared with the caller's pending changes. If
-    the caller dies, the service rolls back about a second after the caller's session ends, once its running method has
-    returned. The method can register `on_commit` and `on_abort` hooks, which run in the host in order, but not
-    `before_commit`.
+    If an argument has a field that the host's class does not declare, the host refuses the call, except in these cases:
 
-    Callers notice a new host within a second. Each host runs 16 new calls at a time and queues the rest, except those
-    of transactions that have already used a database or a service. If no process hosts the service, a call waits for up
-    to half of its remaining time, so a reload causes no failures. If a host loses power, the calls that are routed to
-    it wait for up to 8 seconds. Calls are relayed by a member, which waits up to 11 seconds for them when it stops. If
-    that is not enough, or the member is killed, a transaction resends the call, whereas a call outside one raises
-    `CallLost`.
+    * The value is None or empty, and the caller's class does not give the field a different default.
+    * The value is False or zero, and that is the field's default in the caller's class.
+    * The host's class is a pydantic model with `extra="allow"`, which accepts any field.
+
+    In a transaction:
+
+    * A call that is resent still runs only once, and concurrent calls to one service run one at a time.
+    * The method reads the committed state of maps and counters. Those reads are compared with the caller's pending
+      changes, but are not checked at the commit. If the method reads more than 4,096 keys, the comparison treats it as
+      having read the whole of each of those maps.
+    * The method can register `on_commit` and `on_abort` hooks, which run in order in the host. It cannot register
+      `before_commit` hooks.
+    * If the caller dies, the service rolls back about a second after the caller's session ends, but not before a
+      running method has returned.
+
+    Callers notice a new host within a second. Each host runs 16 new calls at a time and queues the rest. A call skips
+    this queue if its transaction has already used a database or a service. If no process hosts the service, a call
+    waits for a host for up to half of its remaining time, so reloading the host causes no failures. If a host loses
+    power, the calls that are routed to it wait for up to 8 seconds.
+
+    Calls are relayed by a member. When that member stops, it waits up to 11 seconds for them to finish. If a call takes
+    longer, or the member is killed, the call is resent if it belongs to a transaction, and otherwise raises `CallLost`.
 
     Only public methods are operations. Properties, nested classes and functions that are merely stored in an attribute
     are not.

@@ -88,8 +88,9 @@ class _TransactionBase:
         Descriptions of the participants that had not confirmed the commit when the block ended. It is normally empty.
 
         The transaction has committed, but its changes in these participants may remain invisible until recovery
-        finishes them. The block waits for an unreachable participant for two seconds, and for a database that hangs
-        until two seconds after the timeout. In a decorated function, read this property in an `on_commit` hook.
+        finishes them. Before it ends, the block waits two seconds for an unreachable participant. If a database hangs,
+        the block waits until two seconds after the transaction's timeout. In a decorated function, read this property
+        in an `on_commit` hook.
         """
         return self._lifecycle.scope.work.unfinished if self._lifecycle.has_begun else ()
 
@@ -146,13 +147,18 @@ class _TransactionBase:
         commit. A guard forces the decision to be recorded in the log, so the lock must be on the same shard as the
         transaction's maps, and every database must support two-phase commit.
 
-        Without a guard, a transaction with a single database protects its locks as follows. On PostgreSQL, its commit
-        holds an advisory lock, for which the next holder's transaction waits before it reads. A holder that pauses
-        there delays the next one until its timeout, and a commit under more than 32 locks delays the holders of all
-        locks. Other databases commit in two phases, except for SQLite, whose transactions never overlap. Neither
-        applies to semaphores with several permits, or to locks with `protects_rows=False`. So on PostgreSQL, you also
-        need a guard if the next holder reads through an HTTP or gRPC call, if the role may not call
-        `pg_advisory_xact_lock` and `pg_advisory_xact_lock_shared`, or if you break the lock with `force=True`.
+        Even without a guard, a transaction with a single database keeps its commit from overlapping with the next
+        holder of its locks:
+
+        * On PostgreSQL, the commit holds an advisory lock, and the next holder's transaction waits for that lock before
+          it reads. A holder that pauses during its commit delays the next holder until the paused transaction times
+          out. A commit under more than 32 locks delays the holders of all locks.
+        * Other databases commit in two phases, except for SQLite, whose transactions never overlap.
+
+        This protection does not cover semaphores with several permits, or locks with `protects_rows=False`. On
+        PostgreSQL, you also need a guard if the next holder reads through an HTTP or gRPC call, if the database role
+        may not call `pg_advisory_xact_lock` and `pg_advisory_xact_lock_shared`, or if you break the lock with
+        `force=True`.
 
         Raises:
             UsageError: Those conditions are not met, or another application began the transaction.
@@ -175,16 +181,22 @@ class _TransactionBase:
         are discarded, and the exception propagates. A nested `atomic()` or `begin_nested()` does the same, except that
         it also undoes its own SQL, and keeps guards and `on_abort` hooks.
 
-        The transaction can no longer commit if the block leaves anything behind: SQL that no such ORM block has rolled
-        back, a call that has written (a hosted service votes once for all of its calls), or a nested transaction block
-        that has failed. The same is true if a driver's connection is enlisted, because coordlib does not see its
-        statements, and if a task outside of the block has written in the meantime, because its work is undone too.
+        After such an exception, the transaction can no longer commit if:
 
-        A session's `rollback()` or `close()` undoes only its SQL. It prevents the commit if another participant has
-        worked since the session's first write, unless that work followed a failed last statement. Rolling back all
-        writes to a database prevents the commit if any other work came before them, except in a get-or-create or a
-        retried insert. To avoid both, put only the SQL that may fail in `begin_nested()`, or each whole attempt in this
-        block, and do the other work after those writes.
+        * the block has run SQL that no nested `atomic()` or `begin_nested()` has rolled back;
+        * the block has made a call that wrote (a hosted service votes once for all of its calls);
+        * a transaction block nested inside it has failed;
+        * a driver's connection is enlisted, because coordlib does not see the statements on that connection;
+        * a task outside the block has written in the meantime, because that task's work is undone too.
+
+        A session's `rollback()` or `close()` undoes only that session's SQL. It prevents the commit if another
+        participant has done work since the session's first write. The exception is work that was done after the
+        session's last statement failed, which counts as error handling. To avoid this problem, put only the SQL that
+        may fail in `begin_nested()`, or put each whole attempt in a `savepoint()` block.
+
+        Rolling back all the writes to a database also prevents the commit if the transaction did any other work before
+        those writes. A get-or-create and a retried insert are exempt. To avoid this problem, do the other work after
+        the writes.
         """
         return self._scope.savepoint()
 
@@ -208,25 +220,28 @@ class _TransactionBase:
         The hook runs outside the transaction. Its exceptions are logged instead of being raised.
 
         The hook also runs if the block raises `HeuristicOutcome`. After `TransactionOutcomeUnknown`, it runs in the
-        background if the cluster's log shows that the transaction has committed. The log has no record of one with a
-        single database or service and nothing else. Up to 10,000 transactions wait like that for up to an hour, and
-        `Cluster.close` waits until 5 s after their block has ended. Beyond that, hooks are dropped with an error.
+        background if the cluster's log shows that the transaction has committed. The log has no record of a transaction
+        whose only participant is a single database or service. Up to 10,000 transactions can wait for their outcome in
+        this way, each for up to an hour. `Cluster.close` waits for such a transaction until 5 s after its block has
+        ended. Beyond these limits, the hooks are dropped with an error.
 
-        A cancellation during the commit waits for the commit and then for the hooks, each until 10 s after the deadline
-        or the cancellation, whichever is later. The remaining hooks are then dropped, as they are after Ctrl-C in one
-        of them. The hooks of an `async with` run in a task of their own, so they must remove any
-        `async_scoped_session` that they use. Those of a "requires_new" block run inside the outer transaction.
+        If the task is cancelled during the commit, it still waits for the commit and then for the hooks. Each of these
+        two waits ends 10 s after the transaction's deadline or the cancellation, whichever is later. Any remaining
+        hooks are then dropped. They are also dropped if Ctrl-C interrupts a hook.
+
+        The hooks of an `async with` block run in a task of their own, so they must call `remove()` on any
+        `async_scoped_session` that they use. The hooks of a "requires_new" block run inside the outer transaction.
 
         In a hosted service or an HTTP callee, the hook runs in that process when the outcome arrives: on a new thread,
         or in the event loop of an `AsyncCluster`. The caller waits for such hooks for up to a second.
 
-        On another thread, the hook has the context variables of the code that registered it, Flask's `current_app`, and
-        any declared thread-locals. In a Django callee, it also has the tenant of django-tenants, and PostgreSQL's
-        search path, role, time zone and custom variables as the request has set them without `LOCAL`. After an unknown
-        outcome, it has the tenant but none of these settings.
+        A hook that runs on another thread still has the context variables of the code that registered it, Flask's
+        `current_app`, and any declared thread-locals. In a Django callee, it also has the django-tenants tenant, and
+        any PostgreSQL search path, role, time zone and custom variables that the request has set without `LOCAL`. After
+        an unknown outcome, the hook has the tenant but none of these PostgreSQL settings.
 
-        If an event's handler began the transaction, a hook that raises the error of an outage, such as an `OSError`,
-        fails that attempt at the event, and is called again.
+        If the transaction was begun by an event handler, and the hook raises an error that indicates an outage, such as
+        an `OSError`, that attempt to handle the event fails and the hook is called again.
         """
         HookRegistrar(self._lifecycle.scope).add("on_commit", hook)
 
@@ -266,48 +281,66 @@ class Transaction(_TransactionBase):
     loop.
 
     **Tasks and threads.** Tasks that are started in the block belong to the transaction, and so does
-    `asyncio.to_thread`. They may use maps, counters, streams, aggregates and locks, and enlist databases, concurrently,
-    but must do everything else sequentially. Each call such as `add` stays atomic among them, but a `get` followed by a
-    `put` needs a lock. Start a task that outlives the block with `context=contextvars.Context()`, or its calls will
-    raise. A new thread does not belong to the transaction, even with Python's `thread_inherit_context` flag (although
-    an event loop in it then does), but can take part through `map`, `counter`, `service` and `enlist`.
+    `asyncio.to_thread`. These tasks may concurrently use maps, counters, streams, aggregates and locks, and enlist
+    databases. They must do everything else sequentially. A single call such as `add` is atomic with respect to the
+    other tasks, but a `get` followed by a `put` needs a lock. If a task will outlive the block, start it with
+    `context=contextvars.Context()`, or its calls will raise.
 
-    A nested block that is still running prevents the commit, and so does a job that has written, as after a timeout
-    around `to_thread` or `sync_to_async`. coordlib misses a job's writes through a driver's connection that was
-    enlisted outside it, through `async_to_sync`, or in an AnyIO `run_sync` that was imported by name before the first
-    transaction. Put `@cluster.transactional` on such a job.
+    A new thread does not belong to the transaction, but can take part through this object's `map`, `counter`, `service`
+    and `enlist` methods. That is true even with Python's `thread_inherit_context` flag, although with that flag an
+    event loop in the new thread does inherit the transaction.
+
+    The transaction cannot commit while a nested block is still running, or while a thread pool's job that has written
+    is still running. The latter can happen after a timeout around `to_thread` or `sync_to_async`. coordlib does not
+    notice a job's writes if they go through a driver's connection that was enlisted outside the job, or through
+    `async_to_sync`. Nor does it notice them if the job was started by an AnyIO `run_sync` that was imported by name
+    before the first transaction. Put `@cluster.transactional` on such a job.
 
     **Contexts.** The block must end in the context in which it began, which rules out a plain `def` dependency in
-    FastAPI. A generator that yields inside the block leaves its caller in the transaction. Another cluster object can
-    read, take locks and register hooks there, although an `AsyncCluster` cannot register them with a `Cluster`'s
-    transaction. Its writes and calls are refused.
+    FastAPI. A generator that yields inside the block leaves its caller in the transaction. Inside the block, you can
+    use another cluster object to read, take locks and register hooks, but writes and calls through that object are
+    refused. An `AsyncCluster` cannot register hooks with a `Cluster`'s transaction.
 
-    **Locks.** The transaction can take a lock again in the same mode, and gets the same grant, whose `ttl` keeps
-    running. Any other overlap raises `UsageError`. Its tasks share its permits of a semaphore, and ask for new ones in
-    turn, so give them a `timeout` instead of `blocking=False`. A lock of a different cluster is kept too, but if its
-    holder dies, it may pass on before recovery has committed the rows. A hosted service holds its locks until its own
-    branch has finished, which is at its vote if it has only read. The caller is not aware of a service's snapshots.
+    **Locks.** If the transaction acquires a lock again in the same mode, it gets the same grant, whose `ttl` keeps
+    running. Any other overlapping acquisition, such as a read lock followed by the write lock, raises `UsageError`. The
+    transaction's tasks share its semaphore permits and take turns to request new ones, so they should pass a `timeout`
+    instead of `blocking=False`.
 
-    Acquiring a lock raises `TransactionConflict` if a database already has a snapshot, which is so after the first
-    query at REPEATABLE READ or above, or if the wait suggests a deadlock. A function that can be retried gives up after
-    50 ms if the lock is out of order or follows the use of a database, and after 1 s for any other lock but its first.
-    Its retry first takes all the locks of the previous attempt. Other transactions wait for half of their remaining
-    time for a lock that is out of order. So does any transaction for a semaphore that another of its tasks is using.
+    The transaction also keeps a lock from a different cluster until it ends. If the holder dies, however, such a lock
+    may pass on before recovery has committed the rows. A hosted service holds its locks until its own branch has
+    finished, or only until it votes if it has written nothing.
 
-    **Interrupts.** An exception from a signal handler rolls the transaction back, unless the decision is on its way. If
-    it comes in the few instructions at either edge of a `with` block, the transaction stays open until its timeout or
-    until this object is dropped. `Cluster.transactional` has no such gap, so prefer it in programs that continue
-    afterwards, such as Celery workers with a soft time limit. In an event loop, cancel the task instead. If a signal
-    handler raises an ordinary `Exception` while a database commits, it counts as an error of that database.
+    Acquiring a lock raises `TransactionConflict` if one of the transaction's databases has already taken a snapshot,
+    which happens on the first query at REPEATABLE READ or above. The caller cannot detect a snapshot that a service has
+    taken.
 
-    **Claims.** `Lease.acquire` and `Cluster.once_per` are refused where a retry would repeat them. That extends to the
-    function's tasks, jobs in thread pools, `before_commit` hooks and nested transactions, even with "requires_new", but
-    not to a new thread. They are allowed in `coordlib.independent`, and where no retry is possible: in a `with` block
-    that begins the transaction, with `retries=0`, or after an ORM has turned retries off.
+    `TransactionConflict` is also raised if the wait for a lock lasts long enough to suggest a deadlock. A lock is *out
+    of order* if its name sorts before that of a lock that the transaction already holds.
 
-    **Coordination.** A retry that creates a new election or group object is a second candidate or member. A leadership
-    passes on only when the transaction has ended. Administration, monitoring, and setting up or closing an object are
-    not part of a transaction. Nor is reading the position of a projection whose view is in a database.
+    * A function that can be retried gives up after 50 ms if the lock is out of order or a database has already been
+      used. For any other lock except its first, it gives up after 1 s. The retry begins by acquiring all the locks of
+      the previous attempt.
+    * Any other transaction gives up after half of its remaining time if the lock is out of order.
+    * Both kinds give up after half of their remaining time if the lock is a semaphore that another task of the same
+      transaction is using.
+
+    **Interrupts.** An exception from a signal handler rolls the transaction back, unless the commit decision is already
+    being sent. If the exception arrives during the few instructions that enter or leave a `with` block, the transaction
+    stays open until it times out or this object is dropped. `Cluster.transactional` has no such gap, so prefer it in
+    programs that keep running after such exceptions, such as Celery workers with a soft time limit. In an event loop,
+    cancel the task instead of raising from a signal handler. If a signal handler raises an ordinary `Exception` while a
+    database is committing, it is treated as an error from that database.
+
+    **Claims.** `Lease.acquire` and `Cluster.once_per` are refused where a retry would repeat them. This covers a
+    function that may be retried, along with its tasks, its jobs in thread pools, its `before_commit` hooks and its
+    nested transactions, even those with "requires_new". It does not cover a new thread. Both calls are allowed in
+    `coordlib.independent`. They are also allowed where no retry is possible: in a `with` block that begins the
+    transaction, with `retries=0`, or after the use of an ORM has turned retries off.
+
+    **Coordination.** If a retry creates a new election or group object, that object counts as a second candidate or
+    member. Leadership passes to another candidate only after the transaction has ended. Administration, monitoring, and
+    setting up or closing an object are not part of a transaction. Nor is reading the position of a projection whose
+    view is in a database.
 
     **Ranges.** A range of keys that was read is checked against the map's history. If that history is trimmed before
     the commit, even a write outside the range causes a conflict. `Admin.limit_history` makes more room.
@@ -375,9 +408,9 @@ class Transaction(_TransactionBase):
             resource: A resource that was registered with `Cluster.resource`, or your own
                 `coordlib.databases.Branch`.
             using: Your own connection of the resource's driver, which must not be in a transaction. By default the
-                resource provides one. Yours is closed if its work has to be finished in the background. The sessions
-                and connections of an ORM also join without being enlisted, but that feature is experimental, whereas
-                this method is stable.
+                resource provides one. If you pass your own, it is closed whenever its work has to be finished in the
+                background. The sessions and connections of an ORM also join without being enlisted, but that feature is
+                experimental, whereas this method is stable.
 
         Raises:
             UsageError: The resource is not registered, or cannot be combined with the rest of the transaction.

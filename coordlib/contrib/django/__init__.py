@@ -6,10 +6,11 @@ A request *joins* a distributed transaction if its caller names one in the heade
 
 `COORDLIB_HANDLE` is a `Cluster` or its import path. Without it, this module uses a client from `coordlib.connect()`.
 
-As an entry of `INSTALLED_APPS`, this package makes `migrate` finish abandoned branches first. If you register a
-`Django` resource yourself, do so in `AppConfig.ready`, so that `migrate` knows its name. On MySQL and MariaDB, the
-check skips test databases, including any whose name begins with "test_". With no migration to run, `migrate` only
-starts recovery in the background, because a `post_migrate` handler may need the branches' rows.
+If you add this package to `INSTALLED_APPS`, `migrate` finishes abandoned branches first. If you register a `Django`
+resource yourself, do so in `AppConfig.ready`, so that `migrate` knows its name. On MySQL and MariaDB, the check skips
+test databases, including any whose name begins with "test_". If there is no migration to run, `migrate` only starts
+recovering those branches in the background. It does so because a `post_migrate` handler may need the rows that they
+have locked.
 """
 
 from __future__ import annotations
@@ -86,7 +87,7 @@ def id_default(name: str, /, **layout_fields: Unpack[_LayoutFields]) -> Callable
     Return a callable for a field's `default` that mints ids from the generator `name`.
 
     Migrations refer to this function in place of `cluster.ids(name).mint`, so `COORDLIB_HANDLE` must name the cluster
-    object that your models use. It is not looked up until an id is needed.
+    object that your models use. That setting is not looked up until an id is needed.
 
     Args:
         layout_fields: The arguments of the generator's `Layout`, if it is not the default layout.

@@ -129,20 +129,25 @@ class ASGIMiddleware:
 
     The handler's branch is finished when its response starts, so a streaming body can read but not write. But if
     a SQLAlchemy session still has to be committed at that point, as by a dependency with `yield`, the response waits
-    until the application has returned, with up to 16 MiB of its body. Later code can still read, register hooks, and
-    write in `coordlib.independent`. Plain drivers and outer middleware are not checked for such late writes.
+    until the application has returned, with up to 16 MiB of its body. Code that runs after the branch has finished can
+    still read and register hooks, and can write inside `coordlib.independent`. coordlib does not detect late writes
+    that are made through a plain driver or by outer middleware.
 
-    Starlette's background tasks run after the commit, and not after an abort or a status of 400 or above, unless you
-    add them in `coordlib.independent`. They normally run before the request's dependencies are closed, but afterwards
-    if one commits or holds a lock beyond its `yield`, and under Daphne or a test client. They can then still use the
-    request's uploads and its SQLAlchemy session, unless that was bound to a `Connection` or has called a stored
-    function, which may have selected a tenant. Open a new session in such a task. A task that is added by a middleware
-    outside this one does not wait for the commit.
+    Starlette's background tasks run after the commit. They are skipped after an abort or a status of 400 or above,
+    unless you add them in `coordlib.independent`. A task that is added by a middleware outside this one does not wait
+    for the commit.
+
+    Background tasks normally run before the request's dependencies are closed. They run afterwards if a dependency
+    commits or holds a lock beyond its `yield`, and under Daphne or a test client. In that case, they can still use the
+    request's uploads and its SQLAlchemy session. However, a task must open a new session if the request's session was
+    bound to a `Connection`, or has called a stored function, which may have selected a tenant.
 
     A task that the handler has started cannot use coordlib once the response has started. `BaseHTTPMiddleware` and
-    `@app.middleware("http")` run a streamed body in such a task. If that body needs coordlib, put such a middleware
-    outside this one, where it must not produce responses or commit sessions. With `add_middleware`, FastAPI's handler
-    for status 500 is outside too, so a joined request gets a plain 500 response instead.
+    `@app.middleware("http")` run a streamed body in such a task. If the body needs coordlib, put that middleware
+    outside this one. It must then neither produce responses nor commit sessions.
+
+    If you install this middleware with `add_middleware`, FastAPI's handler for status 500 runs outside it, so a joined
+    request gets a plain 500 response instead of that handler's.
 
     The application's lifespan fails to start if a library cannot be patched (see docs/reference/patches.md). When the
     server stops, the lifespan ends only after the joined transactions have their outcomes.
@@ -155,37 +160,40 @@ class ASGIMiddleware:
 
     * Use the same cluster object as the handlers do, and register their databases when the worker starts.
     * In a burst, joined requests wait for a database connection before they enter the application, at most until their
-      deadline. They may use three quarters of the pool. An ORM gets its connection back at the vote, whereas a plain
-      driver's stays in use until the outcome is known.
-    * A write counts for the vote even if the handler has rolled it back. So does Django's `set_rollback(True)`, which
-      REST framework calls for a `@non_atomic_requests` view that fails under `ATOMIC_REQUESTS`. A failed statement may
-      count too. A redirect that is raised as an exception counts as a failure.
-    * A handler that fails after it has only locked rows through an ORM votes as if it had written nothing. On
-      PostgreSQL, its locks do count if it has called an unknown function, has used the driver's connection, or runs at
-      SERIALIZABLE. If it succeeds, PostgreSQL keeps them until the decision, and the request counts as a writing call.
-      MySQL and MariaDB keep them only if it has also written.
+      deadline. Together, they may use three quarters of the connection pool. An ORM gets its connection back at the
+      vote, whereas a plain driver's connection stays in use until the outcome is known.
+    * The vote treats the handler as having written even if it has rolled its writes back, and may do so after a failed
+      statement. Django's `set_rollback(True)` also counts as a write. REST framework calls it when a
+      `@non_atomic_requests` view fails under `ATOMIC_REQUESTS`.
+    * A redirect that is raised as an exception counts as a failure of the handler.
+    * If a handler only locks rows through an ORM and then fails, it votes as if it had written nothing. On PostgreSQL,
+      the locks do count as writes if the handler has called an unknown function, has used the driver's connection, or
+      runs at SERIALIZABLE.
+    * If a handler locks rows and succeeds, PostgreSQL keeps the locks until the decision, and the request counts as a
+      call that has written. MySQL and MariaDB keep the locks only if the handler has also written.
     * A transaction block in the handler must end before the response starts, so a FastAPI dependency that yields one
       needs `scope="function"`.
     * If your own middleware begins a transaction, a view that raises commits nothing, whereas one that returns an error
       status does commit. If the failed view has written or used SQLite, your block raises `TransactionAborted`. Catch
       it to send the view's own error response.
-    * The vote takes up to 3 KiB, or less if the other headers leave less of nginx's default buffer of 4 KiB. If it does
-      not fit, the callee votes no. It lists one branch for each database that the call writes to, one more if it takes
-      coordlib's locks or registers hooks, and one more if it appends events.
+    * The vote can take up to 3 KiB, or less if the other headers leave less room than that in nginx's default buffer of
+      4 KiB. If the vote does not fit, the callee votes no. A vote lists one branch for each database that the call
+      writes to. It lists one more if the call takes coordlib's locks or registers hooks, and another if the call
+      appends events.
     * A request with an invalid header gets status 403 before its handler runs. If the two sides have different secrets,
       the caller gets `VoteMissing`.
 
     Args:
         paths: The endpoints that may join. An entry such as `"POST /shops/*/orders"` names one method and an exact
             route, in which `*` or `{name}` stands for one segment. An entry without a method allows every method and
-            every path below it, so `["/"]` allows everything. Leave out `root_path` or `SCRIPT_NAME`, as in routes. Any
-            other request with a transaction gets status 403 before its handler runs, and the transaction aborts with an
-            error that shows the entry to add. Without this argument nothing joins, and the middleware logs
-            `transaction.no-paths`. Pass `[]` if the service only begins transactions. Entries are compared with the
-            request's own path and method, not with your router, so `"POST /orders/{id}"` also allows `/orders/purge`,
-            and any method that an override header selects. A route's trailing slash is significant, `GET` does not
-            include `HEAD`, and a path with a `.` or `..` segment never matches. A request must pass the list of every
-            nested middleware.
+            every path below it, so `["/"]` allows everything. As in your routes, leave out `root_path` or
+            `SCRIPT_NAME`. A request that carries a transaction but matches no entry gets status 403 before its handler
+            runs, and the transaction aborts with an error that shows the entry to add. Without this argument nothing
+            joins, and the middleware logs `transaction.no-paths`. Pass `[]` if the service only begins transactions.
+            Entries are compared with the request's own path and method, not with your router, so `"POST /orders/{id}"`
+            also allows `/orders/purge`, and any method that an override header selects. A route's trailing slash is
+            significant, `GET` does not include `HEAD`, and a path with a `.` or `..` segment never matches. If
+            middlewares are nested, a request must match the `paths` of each one.
 
     Raises:
         ConfigError: An argument is invalid. Where Starlette may be creating the middleware, which is in a running event

@@ -5,7 +5,8 @@ Django only does that between requests, so the thread of a consumer or a watch w
 Some callbacks are not retried, so a connection is checked before the callback first uses it. The check runs on the
 thread of the statement, which for a coroutine is that of `sync_to_async`.
 
-A synchronous callback also honours `CONN_MAX_AGE`, but its default of 0 only once a database is registered.
+A synchronous callback also honours `CONN_MAX_AGE`. However, the default value of 0 only takes effect once a database
+has been registered.
 
 Django keeps the clients of its caches in a context variable, and each callback has its own context. So that a thread
 or task does not reconnect to Redis for each callback, it takes over the clients that a callback has created.

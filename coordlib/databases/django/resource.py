@@ -66,16 +66,19 @@ class Django(AliasResource):
     Implicit joining is an experimental feature: it relies on patches, and it may change in any minor release.
 
     A transaction behaves like an `atomic()` block on Django's own connection, with its search path and role. Deferred
-    constraints are checked at the end, and `set_rollback(True)` aborts it. Libraries see that block too: django-pglock
-    refuses `xact=True`, and undoes the body of a lock that raises.
+    constraints are checked at the end, and `set_rollback(True)` aborts it. Libraries also behave as they do inside
+    `atomic()`. For example, django-pglock refuses `xact=True`, and rolls back the code under one of its locks if that
+    code raises.
 
-    * A transaction can only read from an alias that is not registered, unless that alias is marked as independent.
+    * If an alias is not registered, a transaction can read from it but not write to it, unless the alias is marked as
+      independent.
     * Django has one connection for each thread and alias, so a transaction must do its database work on one thread.
-      Neither `coordlib.independent()` nor `propagation="requires_new"` can use an alias that it has used. For
-      independent work, add a second alias for the same database. A hosted service gets a new connection for each
-      transaction.
-    * Unless a `transaction.on_commit` hook is `robust`, its exception leaves the block after the commit, and skips
-      Django's remaining hooks, but not coordlib's. In a callee or in the background, it is only logged.
+      Neither `coordlib.independent()` nor `propagation="requires_new"` can use an alias that the enclosing transaction
+      has used. For independent work, add a second alias for the same database. A hosted service gets a new connection
+      for each transaction.
+    * If a `transaction.on_commit` hook raises and is not `robust`, the exception propagates from the block after the
+      commit. Django's remaining hooks are skipped, but coordlib's still run. In a callee or in the background, the
+      exception is only logged.
     * `atomic(durable=True)` needs the setting `COORDLIB_ALLOW_DURABLE = True`, because an abort can still undo it.
     * With django-cacheops or django-cachalot installed, using the ORM in a transaction raises `ConfigError`, because
       they would cache rows that were rolled back.
@@ -83,23 +86,27 @@ class Django(AliasResource):
       address or the database's name, or needs options that the driver rejects, such as django-db-geventpool's
       `MAX_CONNS`.
 
-    Under `ATOMIC_REQUESTS`, a transaction takes the place of the request's own. Its hooks run in autocommit mode unless
-    the request has uncommitted work, and the rest of the view is atomic again. It raises `UsageError` if the request
-    has already written, locked rows (as by reading a locked table by key), used `SET LOCAL`, opened an `iterator()`,
-    read above READ COMMITTED, or called a stored function. A function in a PostgreSQL query on a table is allowed, but
-    marks the request for rollback if it has set a local search path or role. Its other local settings and advisory
-    locks end unnoticed.
+    Under `ATOMIC_REQUESTS`, a coordlib transaction takes the place of the request's own transaction. Its hooks run in
+    autocommit mode unless the request has uncommitted work, and the rest of the view is atomic again afterwards. The
+    transaction raises `UsageError` if the request has already written, locked rows (for example by reading a locked
+    table by key), used `SET LOCAL`, opened an `iterator()`, read at a level above READ COMMITTED, or called a stored
+    function.
+
+    On PostgreSQL, an earlier call of a stored function is allowed if it was part of a query on a table. If that
+    function has set a local search path or role, the request is marked for rollback. Any other local settings that it
+    has made, and any advisory locks that it has taken, end without warning.
 
     In a callee, `SET LOCAL` ends with the outermost block, or with its statement in autocommit mode, as it does in a
-    plain request. That includes one that an `execute_wrapper` sends through `execute`, and costs up to three queries.
-    In a hosted service, one that is made outside any block lasts until the vote. Deferred mail keeps the local settings
-    that applied when it was sent, and hooks run without them. See "Hidden settings" in docs/guide/databases.md.
+    plain request. This includes a `SET LOCAL` that an `execute_wrapper` sends through its `execute` argument. Ending
+    the setting costs up to three queries. In a hosted service, a `SET LOCAL` outside any block lasts until the vote.
+    Deferred mail keeps the local settings that applied when it was sent, whereas hooks run without them. See "Hidden
+    settings" in docs/guide/databases.md.
 
     Args:
         name: The name of the resource, which must be the same in every process that uses this database, and different
             from that of every other database. The default is "alias:NAME@HOST:PORT", without the parts that are not
-            set. Give a name if those can change, if migrations connect to another host or port, or if another database
-            has the same values, as can happen with `localhost`.
+            set. Pass a name if those values can change, if migrations connect to another host or port, or if another
+            database has the same values, as can happen with `localhost`.
         alias: The database's key in `DATABASES`.
         is_durable: Pass False to accept server settings that could lose prepared branches in a power failure.
         has_markers: Whether to use the marker table on MySQL and MariaDB. See `MariaDB`.
@@ -109,7 +116,7 @@ class Django(AliasResource):
 
     Raises:
         ConfigError: There is no such alias, or `finish_via` is invalid. On MySQL and MariaDB, registering the resource
-            raises it if the alias's `OPTIONS` select REPEATABLE READ.
+            also raises this error if the alias's `OPTIONS` select REPEATABLE READ.
     """
 
     @hides_credentials

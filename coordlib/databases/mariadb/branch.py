@@ -3,9 +3,9 @@ One branch of a transaction on a connection to MariaDB or MySQL, from XA START t
 
 `resource` describes the commit and its terms.
 
-A branch that prepares adds 11 round trips to the application's statements on MariaDB, and 12 on MySQL. A direct commit
-takes six. A SQLAlchemy session that commits once adds one more, and the ROLLBACK that its pool always sends. Reading
-after that commit adds two, and so does committing a session that has only read.
+A branch that prepares adds 11 round trips to the application's statements on MariaDB, and 12 on MySQL. A branch that
+commits directly adds six. A SQLAlchemy session that commits once adds one more round trip, plus the ROLLBACK that its
+pool always sends. Reading after that commit adds two, and so does committing a session that has only read.
 """
 
 from __future__ import annotations

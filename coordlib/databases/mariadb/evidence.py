@@ -3,9 +3,9 @@ The evidence that a branch on MariaDB or MySQL stores in its id, the bqual, to s
 
 The servers have no identifier that a primary shares with its replicas, so the marker table has one (see `markers`).
 
-The evidence is that random id and the `server_id`. A branch counts as finished only if the server is still writable
-afterwards (`MariaDB.on_primary`). Limiting the age of connections instead would leave a period in which commits are
-lost.
+The evidence consists of the marker table's random id and the `server_id`. A branch counts as finished only if the
+server is still writable after finishing it (see `MariaDB.on_primary`). The alternative, limiting the age of
+connections, would leave a period in which commits are lost.
 """
 
 from __future__ import annotations

@@ -82,16 +82,17 @@ class MariaDB(MariaDBBranchOwner):
     and to `MySQL`.
 
     A driver's connection can join at any isolation level, but an ORM cannot join at REPEATABLE READ. To keep that level
-    for other requests, give only the sessions that join `engine.execution_options(isolation_level="READ COMMITTED")`.
-    The server does not report a level that `SET TRANSACTION` without `SESSION` has chosen, so do not send that just
-    before a transaction begins.
+    for other requests, bind only the sessions that join to
+    `engine.execution_options(isolation_level="READ COMMITTED")`. Do not send `SET TRANSACTION` without `SESSION` just
+    before a transaction begins, because the server does not report a level that was chosen in that way.
 
     The locks of a rejected `INSERT` can outlast an ORM's `rollback()` and cause deadlocks, so look a row up before you
     insert it. Calling `RELEASE_LOCK` after a write aborts the transaction. mysqlclient does not work under gevent.
 
-    On MariaDB, a prepared branch has to keep its connection. A callee's connection therefore leaves its pool or thread
-    at the vote, and the rest of the request gets a new one without its state. No other process can finish the branch
-    until that connection closes, which takes about the transaction's timeout if its process hangs.
+    On MariaDB, a prepared branch has to keep its connection. When a callee votes, its connection is therefore taken out
+    of its pool or thread. The rest of the request gets a new connection, which has none of the old one's session state.
+    No other process can finish the branch until the old connection closes. If the callee's process hangs, that takes
+    about as long as the transaction's timeout.
 
     Args:
         name: The name of the resource, which must be the same in every process that uses this database.
@@ -103,8 +104,8 @@ class MariaDB(MariaDBBranchOwner):
         idle_max: The maximum number of idle connections to keep.
         has_markers: Whether prepared branches leave a row in the table `coordlib_tx`, which is created on first use if
             the user has the privilege. Without the table, the outcome of a prepared branch that has vanished is unknown
-            (HAZARD). The rows are removed after a week. Keep those whose `gtid` is `X'FF'`, which tell this database
-            and its replicas from unrelated ones.
+            (HAZARD). The rows are removed after a week. Do not delete the rows whose `gtid` is `X'FF'`, because they
+            distinguish this database and its replicas from unrelated databases.
         is_durable: Pass False to accept server settings that could lose prepared branches in a power failure.
         parameters: The arguments for `pymysql.connect`, including `database`. If PyMySQL is not installed, they go to
             mysqlclient. `connect_timeout` is 5 s by default, and also applies to `connect`.
@@ -491,9 +492,11 @@ class MySQL(MariaDB):
     the privilege `XA_RECOVER_ADMIN`. If that is missing or a setting is unsafe, the first use raises `ConfigError` with
     the statement that fixes it. Projections need neither the privilege nor those settings.
 
-    The server refuses temporary tables in a transaction or a projection, with error 4091. It limits the time of
-    `SELECT` only, so coordlib kills the session at the transaction's timeout. A slow write keeps its rows until it
-    finishes if your process has died, has called `RELEASE_ALL_LOCKS()`, or has enlisted another user's connection.
+    The server refuses temporary tables in a transaction or a projection, with error 4091.
+
+    MySQL can limit the running time of `SELECT` statements only, so coordlib kills the session when the transaction
+    times out. That does not work if your process has died, has called `RELEASE_ALL_LOCKS()`, or has enlisted another
+    user's connection. In those cases, a slow write keeps its rows locked until it finishes.
     """
 
 

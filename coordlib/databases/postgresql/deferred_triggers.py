@@ -5,8 +5,9 @@ A *deferred trigger* is a constraint trigger that runs at the commit. The real c
 moment, which may select a different tenant from the one under which the rows were written. The adapters refuse that,
 unless the settings are variables that the trigger cannot read.
 
-A trigger can read a variable if its name occurs in the trigger's function, or in the functions, views and row-level
-policies that this leads to. Code that writes, or that computes a statement or a variable's name, can read any variable.
+We assume that a trigger can read a variable if the variable's name occurs in the trigger's function, or in any
+function, view or row-level policy that is reachable from it. Code that writes, or that computes a statement or a
+variable's name, is assumed to read every variable.
 """
 
 from __future__ import annotations

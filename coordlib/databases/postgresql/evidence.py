@@ -13,20 +13,22 @@ after a failover. With proof, `Finish.found` compares the outcome with the decis
 `Finish.UNVERIFIED` if a failover is the reason, and `Finish.HAZARD` otherwise. On an unrelated server, the branch has
 not vanished at all, so its commit fails and is left to a process that reaches the right one.
 
-A branch reads its number just before PREPARE, which makes the number durable. Reading it along with BEGIN would take
-the snapshot, fix the isolation level, and make every branch look as if it had written. A marker table, as on MariaDB,
-would need a table in every database and one more write in every branch. Without any evidence, we would have to either
-overlook branches that were rolled back by hand, or raise a false alarm for each crash during COMMIT PREPARED.
+A branch reads its transaction number just before PREPARE, and PREPARE makes the number durable. Reading it along with
+BEGIN would take the snapshot, fix the isolation level, and make every branch look as if it had written. A marker table,
+as on MariaDB, would need a table in every database and one more write in every branch. Without any evidence, we would
+have to either overlook branches that were rolled back by hand, or raise a false alarm for each crash during COMMIT
+PREPARED.
 
-A SQLAlchemy session reads the number with its provisional commit, which saves a query. A connection that has died
-silently since then looks like a lost PREPARE. That aborts the transaction too, but is reported as a hazard if the
-server has since given the number to another transaction, or refuses `pg_xact_status`.
+A SQLAlchemy session reads the number with its provisional commit, which saves a query. If the connection dies silently
+after that, the failure looks like a lost PREPARE. The transaction aborts either way. However, it is reported as a
+hazard if the server has since given the number to another transaction, or refuses to run `pg_xact_status`.
 
-A promoted standby reuses the numbers that it had not received, so on a new timeline a commit is proved by its position
-in the WAL. The bqual has no room for that position, so only the process that prepared the branch knows it, and others
-leave an unproved branch to that process while its session is open. It is not enough that the primary had a synchronous
-standby, because another one may have been promoted, and an application's role must not read the timeline's history
-file.
+A promoted standby reuses the transaction numbers that it had not received, so on a new timeline a commit is proved by
+its position in the WAL. The bqual has no room for that position, so only the process that prepared the branch knows it.
+While that process's session is open, other processes leave a branch to it if they cannot prove the outcome.
+
+Knowing that the primary had a synchronous standby is not proof, because a different standby may have been promoted. The
+timeline's history file is no help either, because an application's role must not read the server's files.
 """
 
 from __future__ import annotations

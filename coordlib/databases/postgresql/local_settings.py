@@ -10,9 +10,11 @@ setting is then restored like any other. The adapters refuse a statement after t
 it has changed and the code may also have set it for the session.
 
 Only the search path, the role, the time zone and custom variables are restored, so a hidden `work_mem` lasts until the
-end of the transaction. Reading the source costs a query for each level of calls, before a function's first call in a
-transaction, and a name without a schema stands for that name in every schema. If the code may make a setting, reading
-its value before and after costs up to three more queries for each block.
+end of the transaction.
+
+The source is read before a function's first call in a transaction, which costs one query for each level of nested
+calls. A function name without a schema matches the functions of that name in every schema. If the code may change a
+setting, reading the value before and after costs up to three more queries for each block.
 """
 
 from __future__ import annotations

@@ -15,7 +15,8 @@ Nothing is held while the application works, so transactions cannot block each o
 advisory locks and savepoints are unaffected. All releases of coordlib must derive the same keys.
 
 Committing in two phases under every lock would rule out NOTIFY, temporary tables and the server's default settings. The
-next holder waits in a database transaction of its own, so as to take no snapshot.
+next holder waits in a separate database transaction, so that its real transaction does not take a snapshot before the
+wait is over.
 """
 
 from __future__ import annotations

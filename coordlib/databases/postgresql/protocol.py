@@ -18,10 +18,13 @@ a failed process has left behind. The module `branch` runs one branch on its con
 
 With psycopg, a branch that prepares adds four round trips to the application's statements: BEGIN, the query for the
 evidence, PREPARE and COMMIT PREPARED. psycopg2 and asyncpg need six, because they send BEGIN separately and need a
-ROLLBACK after PREPARE. A direct commit takes three with psycopg. A branch without a transaction number takes one more
-to look for writes to foreign tables, unless an ORM has seen only plain reads. A session's commit adds one only if the
-branch commits directly or only reads, or if the server hides its system identifier, and a session's statement that
-changes a setting adds up to two.
+ROLLBACK after PREPARE. A direct commit takes three with psycopg. These cases cost more:
+
+* A branch without a transaction number needs one more round trip to look for writes to foreign tables, unless an ORM
+  has seen only plain reads.
+* A session's commit adds one, but only if the branch commits directly, if it only reads, or if the server hides its
+  system identifier.
+* A session's statement that changes a setting adds up to two.
 
 BEGIN is not sent with the first statement, because a pooled connection that has died would then fail the application's
 statement instead of being replaced. Sending the query for the evidence with the first write would work only with

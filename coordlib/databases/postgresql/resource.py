@@ -54,26 +54,37 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
     service, an HTTP call, a map, a counter, a stream or a guard. While that setting is 0, such a transaction rolls back
     everywhere and raises `ConfigError`. If the database is a callee's, the caller gets `TransactionAborted`.
 
-    A `COMMIT` or `ROLLBACK` in SQL, or on the driver's connection underneath an ORM, is detected only at the vote. It
-    has taken effect by then, so the block raises `HeuristicOutcome`, and a service's caller gets `TransactionAborted`.
-    If the block raises first, it is not detected at all. An error that the driver raises itself, as for a bad
-    parameter, does not abort the transaction if you catch it, so the earlier rows of an `executemany` may commit.
+    If you send `COMMIT` or `ROLLBACK` yourself, either as SQL or through the driver's connection underneath an ORM,
+    coordlib detects it only at the vote. The statement has taken effect by then, so the block raises
+    `HeuristicOutcome`. If this happens in a service, its caller gets `TransactionAborted`. If the block raises another
+    exception before the vote, the statement is not detected at all.
 
-    A branch that writes nothing finishes at its vote. A `NOTIFY` that is hidden in a stored function then goes out even
-    if the transaction aborts, and `FOR UPDATE` on a foreign table ends.
+    Some errors, such as a bad parameter, are raised by the driver and not by the server. If you catch such an error,
+    the transaction does not abort, so the earlier rows of a failed `executemany` may commit.
 
-    After `SET ROLE`, coordlib switches to that role to finish the branch. It cannot do so behind a pooler, so there,
-    switch back before the end of the block. If you rotate passwords by alternating between two users, let both act as
-    one role.
+    A branch that writes nothing finishes at its vote. If a stored function in that branch has run `NOTIFY`, the
+    notification is sent at that point, even if the transaction later aborts. Any `FOR UPDATE` locks on a foreign table
+    are released at that point too.
 
-    With an ORM, a session-level advisory lock that you release is kept until the branch has finished. The transaction
-    aborts instead if other participants have written, at REPEATABLE READ, if one statement both takes and releases the
-    lock, or if a lock is still held when a callee responds, or at the vote after another was released. It also aborts
-    if the lock is on a plain psycopg connection or an unregistered engine. Release such a lock at the level of
-    savepoints at which you took it, because rolling back a savepoint also frees a lock that was kept inside it.
+    Only a superuser or the role that prepared a branch can finish it. If your code uses `SET ROLE`, coordlib switches
+    to that role to finish the branch. It cannot do this behind a connection pooler, so if you use one, switch back to
+    the original role before the end of the block. If you rotate passwords by alternating between two users, make both
+    users act as the same role.
 
-    If a prepared branch has vanished, these functions prove how it ended. Without proof, it is reported to the
-    operator:
+    If you release a session-level advisory lock through an ORM, coordlib keeps the lock until the branch has finished.
+    Release it at the same savepoint level at which you took it, because rolling back a savepoint also frees any lock
+    that coordlib kept inside that savepoint. When keeping the lock cannot protect the writes, the transaction aborts
+    instead. That happens if:
+
+    * other participants have written;
+    * the isolation level is REPEATABLE READ;
+    * a single statement both takes and releases the lock;
+    * a callee still holds the lock when it responds;
+    * a connection has released one lock and still holds another at the vote;
+    * the lock is on a plain psycopg connection or an unregistered engine.
+
+    If a prepared branch has vanished from the server, coordlib calls the following functions to prove how it ended. A
+    branch whose outcome cannot be proved is reported to the operator.
 
     * `pg_xact_status`, for any outcome;
     * `pg_control_system`, after a restart, and to notice two servers with one resource name;
@@ -81,8 +92,8 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
       them, every restart counts as a failover;
     * `pg_last_wal_replay_lsn` and `pg_last_xact_replay_timestamp`, for a commit after a failover.
 
-    The server logs a refusal of these for each new connection. It may also log a harmless error for a second `COMMIT
-    PREPARED`, if a branch's own process takes more than 250 ms to finish it.
+    If the role may not call one of these functions, the server logs the refusal for each new connection. It may also
+    log a harmless error for a second `COMMIT PREPARED`, if a branch's own process takes more than 250 ms to finish it.
 
     Args:
         name: The name of the resource, which must be the same in every process that uses this database.
@@ -100,8 +111,8 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
             with the same role, or else `enlist` raises `ConfigError`. `connect` is not called for these connections, so
             with it, give all of their parameters. See docs/operate/database-servers.md#pgbouncer.
         parameters: Further arguments for `psycopg.connect`. `connect_timeout` is 5 s by default, or 2 s for each of
-            several hosts. It also applies to `connect`. Unless you pass `prepare_threshold`, psycopg does not prepare
-            statements automatically on a connection that has taken part in a transaction behind a pooler.
+            several hosts. This timeout also applies to `connect`. Unless you pass `prepare_threshold`, psycopg does not
+            prepare statements automatically on a connection that has taken part in a transaction behind a pooler.
     """
 
     @hides_credentials

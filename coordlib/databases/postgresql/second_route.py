@@ -14,10 +14,12 @@ A process that starts while the ordinary pool is full cannot compare the routes,
 that has filled the pool. It can do so, because only the right primary has a prepared branch with that id.
 
 The option is a dict of changes to the connection parameters, so that credentials, TLS settings and listeners are
-inherited with every driver and ORM. A client cannot tell transaction mode from session mode, so no branch prepares
-behind any pooler without it. Keeping the server connection with `PREPARE; BEGIN` would not help, because COMMIT
-PREPARED cannot run in a transaction block, and recovery would still get no connection. Nor would `reserve_pool_size`,
-which the waiters take too, or `lock_timeout`, which makes healthy requests fail.
+inherited with every driver and ORM. A client cannot tell whether a pooler is in transaction mode or session mode, so
+behind any pooler, a branch can only prepare if this option is set.
+
+Holding on to the server connection with `PREPARE; BEGIN` would not help, because COMMIT PREPARED cannot run in a
+transaction block, and recovery would still get no connection. `reserve_pool_size` would not help either, because the
+waiting requests take the reserve too. A `lock_timeout` would make healthy requests fail.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ The server assigns a *transaction number* at the first write or row lock. Writin
 although the write commits and rolls back with the transaction. Only the lock on that table reveals it.
 
 `pg_locks` lists the locks of all sessions, so it is read only if the branch has no number and the database has a
-foreign table. NOTIFY assigns no number either, so the branch looks for it in the text of its statements. In both cases
-the branch then takes a number and tries to prepare, which the server refuses.
+foreign table. NOTIFY assigns no number either, so the branch looks for it in the text of its statements. If the branch
+finds either kind of write, it obtains a transaction number and tries to prepare, which the server refuses.
 """
 
 from __future__ import annotations

@@ -14,9 +14,9 @@ Invariant: a session changes hands only while it has no uncommitted work, so one
 of another. Whenever a transaction's writes may differ from what the session has cached, its objects are *expired*,
 which makes SQLAlchemy load them again.
 
-A user that is refused cannot roll back or close the session either. Its error handling would discard the other user's
-work, whose `commit()` would then succeed with nothing to save. Objects are expired by the session's next user, because
-the outcome arrives on another thread, and sessions are not thread-safe.
+Code that is refused the use of a session cannot roll it back or close it either. Otherwise, its error handling would
+discard the work of the session's current user, whose `commit()` would then succeed with nothing to save. Objects are
+expired by the session's next user, because the outcome arrives on another thread, and sessions are not thread-safe.
 """
 
 from __future__ import annotations

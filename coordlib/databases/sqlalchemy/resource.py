@@ -89,29 +89,31 @@ class SQLAlchemy(EngineResource[Session]):
     All sessions of a transaction share one connection (see docs/guide/sqlalchemy.md), so these are refused:
 
     * using a second session while the first has uncommitted changes, locks, a savepoint or settings of its own, or has
-      called a stored function. On MySQL and MariaDB, any unfamiliar function counts, and so does a raw cursor from
-      before the transaction;
-    * above READ COMMITTED, using a session again if another has committed changes since it began to read;
-    * a session that has changed objects, written, locked rows or opened a server-side cursor before the transaction.
-      Reads lock rows in `locked_tables`, and at SERIALIZABLE on MySQL and MariaDB;
-    * a second registered engine for a database that the first has written to, if their URLs show that;
+      called a stored function. On MySQL and MariaDB, any function that coordlib does not recognise counts as a stored
+      function, and a raw cursor from before the transaction has the same effect;
+    * at isolation levels above READ COMMITTED, using a session again if another session has committed changes since the
+      first began to read;
+    * using a session that changed objects, wrote, locked rows or opened a server-side cursor before the transaction
+      began. Note that a read locks rows if the table is in `locked_tables`, or at SERIALIZABLE on MySQL and MariaDB;
+    * using a second registered engine after the first has written, if their URLs show that both lead to the same
+      database;
     * closing or rolling back a connection after a `transaction()` block of psycopg or asyncpg. Such a block is only a
       savepoint, so use it inside `engine.begin()`;
-    * a stricter isolation level or another access mode after the first statement;
+    * switching to a stricter isolation level or another access mode after the first statement;
     * autocommit mode, `twophase=True`, and `COMMIT` or `RESET ALL` in SQL;
-    * a statement after `commit()`, if a function has changed the search path or role for the session;
-    * with `NullPool`, another checkout after a `SET`, or for another tenant.
+    * running a statement after `commit()`, if a function has changed the search path or role for the session;
+    * with `NullPool`, checking out another connection after a `SET`, or for another tenant.
 
-    Table locks and `SET CONSTRAINTS` last until the end of the transaction, and the writes of deferred triggers happen
-    then. A write that is hidden in a view or an operator counts as a read, so commit it before you use another session
-    or leave the block. On MySQL and MariaDB, a deadlock always aborts the whole transaction.
+    Table locks and `SET CONSTRAINTS` last until the end of the transaction, which is also when deferred triggers make
+    their writes. A write that is hidden in a view or an operator counts as a read, so commit it before you use another
+    session or leave the block. On MySQL and MariaDB, a deadlock always aborts the whole transaction.
 
-    If the transaction aborts, its sessions are rolled back. Roll back a session yourself before its next use if it
-    still has local settings or locks at the end. A test that opens a transaction cannot run in a fixture that keeps
-    everything uncommitted.
+    If the transaction aborts, its sessions are rolled back. If a session still has local settings or locks when the
+    transaction ends, roll it back yourself before you use it again. A test that opens a transaction cannot use a
+    fixture that keeps all of the test's work uncommitted.
 
-    Even on an engine that is not registered, run a statement on an `AsyncConnection` before you use its
-    `driver_connection`, and give `psycopg2.sql` a cursor of the `dbapi_connection`.
+    Two rules apply even to an engine that is not registered. Run a statement on an `AsyncConnection` before you use its
+    `driver_connection`. When `psycopg2.sql` needs a cursor, pass it one that was created from the `dbapi_connection`.
 
     Args:
         name: The name of the resource, which must be the same in every process that uses this database.

@@ -6,8 +6,8 @@ own connections who is at fault, so each member reports in its registration whic
 of 0.7.0 reports nothing, and is judged by the reports of the others.
 
 A link is *broken* once either of its two connections has been down for a *grace period*, in which a crashed member
-would have lost its registration. That period is twice the lease. A member is *cut off* if its broken links number at
-least half of all members.
+would have lost its registration. That period is twice the lease. A member is *cut off* if its number of broken links is
+at least half the number of members.
 
 Invariant: a leader that is cut off hands over to a member with the best `_Standing`, unless that is its own. If no link
 of the leader works, and others stand just as well, nothing shows who is at fault, so they take turns. In every other

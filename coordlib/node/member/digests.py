@@ -8,10 +8,10 @@ A member keeps no old states, so a client must ask for an index that the member 
 member opens a snapshot, and hashes it in slices while it continues to apply entries. The client repeats its query until
 the digest is ready.
 
-The comparison only reports, because the majority is not necessarily right, and stopping a member would turn a bug in
-the comparison into an outage. A marker in the log would need a quorum and a key that may write, and a running hash
-would slow down every write. Derived indexes are not hashed, so a fault in one shows only after it has changed the
-stored state.
+A mismatch is only reported and never acted on, because the majority is not necessarily right, and stopping a member
+would turn a bug in the comparison into an outage. A marker in the log would need a quorum and a key that may write, and
+a running hash would slow down every write. Derived indexes are not hashed, so a fault in one shows only after it has
+changed the stored state.
 
 Invariant: a digest covers the state at exactly the requested index.
 """

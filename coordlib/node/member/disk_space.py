@@ -9,8 +9,9 @@ Room is not part of the replicated state, so members could disagree about whethe
 decides alone (`DiskSpace.admit`) before the append enters the log, and an append is never refused when it is applied.
 This module performs no I/O.
 
-The fullest disk stops appends for all members, because refusing them only when a quorum is full would stop the other
-members. A replicated limit in bytes would ignore other files, and no default fits all volumes.
+Appends stop for the whole cluster as soon as any member's disk is too full. If they were refused only when a quorum of
+disks was full, the members whose disks filled up earlier would stop. A replicated limit in bytes would not account for
+other files on the disk, and no default would suit every volume.
 """
 
 from __future__ import annotations

@@ -14,9 +14,9 @@ Neither part relies on a clock. A live holder commits its release and reports, a
 
 A keep-alive can be forwarded and delayed, so it counts as a report only if it names a log index of the leader's term.
 
-The price falls on a holder that died before it could report. Requests about its locks are answered with "in doubt"
-until its session expires, so the client repeats them, and extends their deadline once by that session's TTL. That is
-why a closing client waits for the commit of its releases.
+This has a cost when a holder dies before it can report. Requests about its locks are answered with "in doubt" until its
+session expires. A client that gets this answer repeats its request, and extends the deadline once by that session's
+TTL. To avoid causing such a delay, a client that is closing waits for its releases to be committed.
 
 A sole member doubts too. It may run only as long as a short script, so a dead holder's session would never expire if
 every script found the lock busy and exited at once.

@@ -9,8 +9,8 @@ leader's `RequestService` puts the time into the log:
 * The date is the elapsed time plus a replicated *date offset*. The voters report their wall clocks to the leader, which
   corrects the offset when a quorum of those clocks disagrees with the date.
 
-A member that restarts and leads at once does not count the time since the last entry. That loses at most half a second
-if a key is due within eight minutes, and never more than a minute.
+If a member restarts and immediately becomes the leader, the time since the last entry is not counted. The lost time is
+at most half a second if a key is due to expire within eight minutes, and is never more than a minute.
 
 Invariant: the elapsed time between two entries never exceeds what a monotonic clock measured between them, so nothing
 expires early.

@@ -15,8 +15,8 @@ The member's main loop calls `Scrubber.tick`, which does two jobs in small steps
 
 A member with damaged events still votes and leads, because its log is intact. Old events are mostly read when a member
 is replaced, which is the worst moment for another one to stop. A repair writes a new file, because repairing in place
-needs an intact index and writes to the bad sector again. A peer's file cannot be copied, because files differ in their
-boundaries and checksums.
+would need an intact index and would write to the bad sector again. It cannot simply copy a peer's file, because each
+member's files have different boundaries and checksums.
 """
 
 from __future__ import annotations

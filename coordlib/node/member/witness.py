@@ -7,7 +7,7 @@ on only through the log.
 
 A lock and its release thus take three round trips and one sync, instead of four and two:
 
-1. With a grant that did not have to queue, the leader may send a ticket. It names the grant, the term, the version of
+1. If a grant did not have to queue, the leader may attach a ticket. It names the grant, the term, the version of
    the member list, and the members.
 2. To release the lock, the client sends the usual command to the leader, and the ticket to all members. It resends the
    command until it is committed.
@@ -22,14 +22,16 @@ restart loses the copies, which `doubts` makes up for.
 
 This is safe for three reasons:
 
-* The early answer is true. Every member was in the ticket's term after the release began, so there was no later leader,
-  and the leader's state was current. This needs no clock. In that state the grant was held, and no entry ahead of the
-  release takes it away. The release is its session's oldest unanswered command, which no limit refuses.
-* Nothing that begins after the block sees the grant. On the same leader, a command follows the release in the log, and
-  a query that covers the lock waits until the release is applied. Any later leader confirmed its copy in an earlier
-  term, so the invariant applies. A member that joins later gets its vote from an entry that follows the release.
-* A copy releases nothing else. It is used only if the same session holds the same acquisition with the same token, and
-  tokens never repeat. It is not a command, so it cannot get around a client key's role.
+* It is correct to tell the caller early that the release has succeeded. Every member was in the ticket's term after the
+  release began, so there was no later leader, and the leader's state was current. This needs no clock. In that state
+  the grant was held, and no entry ahead of the release takes it away. The release is its session's oldest unanswered
+  command, which no limit refuses.
+* No request that begins after the `with` block has ended can see the grant. On the same leader, a command follows the
+  release in the log, and a query that covers the lock waits until the release is applied. Any later leader confirmed
+  its copy in an earlier term, so the invariant applies. A member that joins later becomes a voter through an entry that
+  follows the release.
+* A copy cannot release any other grant. It is used only if the same session holds the same acquisition with the same
+  token, and tokens never repeat. It is not a command, so it cannot get around a client key's role.
 
 A release waits for its commit in these cases:
 

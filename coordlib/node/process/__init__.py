@@ -14,14 +14,15 @@ expects the member to have.
 * `restore` builds a data directory from a backup. `move_in` and `move_out` migrate a stopped cluster to or from etcd,
   which they access through `stored_cluster`. All of these are offline tools.
 
-These are the reasons for the way in which a member is shared:
+The processes on a host share their member as follows:
 
 * The member is not the application's child, because servers such as gunicorn collect the exits of all their children,
   and the process that starts it is often the first to exit.
 * The processes coordinate through files, because new code or a new secret may be unable to talk to the old member. File
-  locks are also released when their process exits, so no cluster object has a role that must be passed on.
-* The member runs the version whose first cluster object was created most recently, and reverts when all of those
-  objects have gone. A reload and its rollback thus both work, and old workers that are forked late change nothing.
+  locks are also released when their process exits, so no cluster object has to hand a role over to another.
+* The member runs the version of the code that appeared most recently, judged by when each version created its first
+  cluster object. When all the cluster objects of that version have gone, the member reverts to the earlier version.
+  This way, both a reload and its rollback work, and old workers that are forked late have no effect.
 * The last `close()` stops the member and waits for it, so that the directory and the port are free for a test, a
   restore or the next release.
 * A cluster object that has seen its member in a cluster never restarts it on an empty directory. That member could form

@@ -58,18 +58,20 @@ def report_effects(*, accepted: Iterable[str] = ()) -> AbstractContextManager[ob
     several checks are on, only the latest one reports. Do not use it in production, because its patches and its audit
     hook slow the whole process down until it exits.
 
-    The first check reports changes to files, subprocesses, mail and tasks that are not deferred, HTTP requests that do
-    not take part, writes and locks in Redis, and connections to other servers. It follows a request into new threads
-    and tasks. It ignores hooks, deferred messages, Celery's remote control, saving an RQ job, independent work,
-    logging, imports, `tempfile`'s scratch files, and GET, HEAD and OPTIONS requests. It cannot see state in memory, I/O
-    in C extensions, files that were already open, work for long-lived threads, or streamed bodies under WSGI and
-    Django. For a client that it does not know, it sees only new connections, and none under uvloop.
+    The check for side effects reports changes to files, subprocesses, mail and tasks that are not deferred, HTTP
+    requests that do not take part, writes and locks in Redis, and connections to other servers. It follows a request
+    into new threads and tasks. It ignores hooks, deferred messages, Celery's remote control, saving an RQ job,
+    independent work, logging, imports, `tempfile`'s scratch files, and GET, HEAD and OPTIONS requests.
 
-    The second check reports an update of rows that were loaded without their own lock. It also reports an insert or a
-    delete after a read, and a write after a count or a sum, unless some lock is held from the read to the write. It
-    ignores existence checks, queries for primary keys only, relative updates such as `n = n + 1`, and updates whose
-    condition tests a column that they set. It sees statements and not objects, so it also reports some correct code,
-    such as a second, locked query that refreshes the objects of the first. It cannot see:
+    That check cannot see state in memory, I/O in C extensions, files that were already open, work that is handed to
+    long-lived threads, or streamed bodies under WSGI and Django. If it does not know a client library, it sees only the
+    new connections that the library opens, and under uvloop not even those.
+
+    The check for unlocked writes reports an update of rows that were loaded without being locked. It also reports an
+    insert or a delete after a read, and a write after a count or a sum, unless some lock is held from the read to the
+    write. It ignores existence checks, queries for primary keys only, relative updates such as `n = n + 1`, and updates
+    whose condition tests a column that they set. It sees statements and not objects, so it also reports some correct
+    code, such as code that loads objects without a lock and then refreshes them with a locking query. It cannot see:
 
     * middleware that comes before coordlib's, and workers, threads and streamed WSGI bodies outside `locking_rows`;
     * tables that are not named, or a read of one table that decides a write to another;
@@ -81,8 +83,8 @@ def report_effects(*, accepted: Iterable[str] = ()) -> AbstractContextManager[ob
       one `@atomic` function;
     * more than the latest 1,000 reads of a table in a request.
 
-    Each place is reported once for each chain of calls. For an unlocked write, `accepted` may name the read or the
-    write.
+    Each place is reported once for each chain of calls. For an unlocked write, `accepted` may name the place of either
+    the read or the write.
 
     Args:
         accepted: The places that need no warning, such as "shop/views.py:upload", "shop/views.py:42" or
