@@ -17,8 +17,8 @@ The exception is a lock that outlasts a web response. See `coordlib.integrations
 The guide to locks lists the main limits of the rule. These are the finer points:
 
 * A lock from `acquire()` that was lost stops only the transactions that had used it before the loss, because it may
-  have been left to expire on purpose. One that outlives a request of Django or Flask, or a Celery task, does not cover
-  the next one on that thread.
+  have been left to expire on purpose. One that outlives a request of Django or Flask, or a task of Celery, Dramatiq or
+  huey, does not cover the next one on that thread.
 * PostgreSQL also has a snapshot at SERIALIZABLE, and any query takes it. If a transaction began before the lock and
   reads under it, we ask the server for its isolation level, in one round trip. A transaction that was open before its
   ORM was patched is assumed to have a snapshot.

@@ -7,11 +7,14 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import celery
+import dramatiq
 import flask
+import huey
 import pytest
 from celery.app.trace import build_tracer
 from django.conf import settings
 from django.core.signals import request_finished, request_started
+from dramatiq.brokers.stub import StubBroker
 from sqlalchemy import Connection, create_engine, text
 
 import coordlib
@@ -47,6 +50,14 @@ def in_celery(work: Work, *, is_eager: bool = False) -> None:
             build_tracer(task.name, task, app=app, propagate=True)("id", (), {}, {})
 
 
+def in_huey(work: Work) -> None:
+    queue = huey.MemoryHuey()
+    result = queue.task(name="work")(lambda: str(work()))()
+    worker, _ = queue.create_consumer().worker_threads[0]
+    worker.loop()
+    assert result.get() is not None
+
+
 @pytest.fixture
 def db(tmp_path: Path) -> Iterator[Connection]:
     engine = create_engine(f"sqlite:///{tmp_path}/shop")
@@ -61,7 +72,7 @@ def insert(db: Connection) -> None:
     db.execute(text("INSERT INTO item VALUES ('a')"))
 
 
-@pytest.mark.parametrize("serve", [in_django, in_flask, in_celery])
+@pytest.mark.parametrize("serve", [in_django, in_flask, in_celery, in_huey])
 def test_a_lock_that_is_handed_over_does_not_fail_the_next_request(
     cluster: coordlib.Cluster, db: Connection, serve: Callable[[Work], None]
 ) -> None:
@@ -74,7 +85,29 @@ def test_a_lock_that_is_handed_over_does_not_fail_the_next_request(
     assert db.scalar(text("SELECT count(*) FROM item")) == 1
 
 
-@pytest.mark.parametrize("serve", [in_django, in_flask, in_celery])
+def test_a_lock_that_is_handed_over_does_not_fail_the_next_message(cluster: coordlib.Cluster, db: Connection) -> None:
+    lock = cluster.lock("export")
+    steps = [lock.acquire, lambda: insert(db)]
+    broker = StubBroker(middleware=[])
+
+    @dramatiq.actor(broker=broker)
+    def actor() -> None:
+        steps.pop(0)()
+
+    worker = dramatiq.Worker(broker, worker_threads=1, worker_timeout=10)
+    worker.start()
+    try:
+        actor.send()
+        actor.send()
+        broker.join(actor.queue_name, fail_fast=True)
+        lock.release()
+    finally:
+        worker.stop()
+    db.commit()
+    assert db.scalar(text("SELECT count(*) FROM item")) == 1
+
+
+@pytest.mark.parametrize("serve", [in_django, in_flask, in_celery, in_huey])
 def test_a_block_around_several_requests_covers_them(
     cluster: coordlib.Cluster, db: Connection, serve: Callable[[Work], None]
 ) -> None:
