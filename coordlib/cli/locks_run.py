@@ -58,19 +58,22 @@ _HELP_PARAGRAPHS: Final = (
     "it was skipped, 123 if the lock was lost, 124 after --timeout, 125 after any other coordlib error, and 126 or "
     "127 if the command could not be started. If a signal kills the command, the status is 128 plus its number.",
     "SIGINT, SIGQUIT and SIGTERM are forwarded to the command and its descendants, and the lock is held until they "
-    "have exited. SIGHUP, SIGUSR1 and SIGUSR2 go only to the command. A signal to the whole process group reaches it "
-    "twice. Ctrl-Z for longer than the session TTL loses the lock. If this process is killed, a guardian process, "
-    "which is the command's parent, kills the command and its descendants before the lock passes on. It cannot kill "
-    "those of another user, and they survive if the guardian is killed too. Descendants are reached only on Linux.",
+    "have exited. SIGHUP, SIGUSR1 and SIGUSR2 go only to the command. If you signal the whole process group, the "
+    "command receives the signal twice. If Ctrl-Z suspends this process for longer than the session TTL, the lock is "
+    "lost.",
+    "The command runs as the child of a guardian process. If this process is killed, the guardian kills the command "
+    "and its descendants before the lock passes on. Processes survive if they belong to another user, or if the "
+    "guardian is killed too. Only on Linux can coordlib signal or kill the descendants.",
     "If this host's member is not running, it is started, except in client mode or with --endpoints. The wait for a "
     "quorum then lasts for COORDLIB_START_TIMEOUT, which defaults to one day. With --skip or --timeout, which cron "
     "jobs should use, the default is 10 seconds or that timeout, whichever is longer. A client waits 10 seconds, so "
     "raise the setting on clients that boot together with the members.",
-    "After a cold start, the member is kept until the other users of this lock have had their turn and it has been "
-    "free for 3 seconds, or until the other members have a quorum without it, or until SIGTERM. Absent members get 10 "
-    "seconds to arrive. While the lock is in use, at most one member leaves every 12 seconds. To make the restarts of "
-    "a long-running command independent of all this, run `coordlib serve` beside it, and always do so with the log in "
-    "etcd.",
+    "If the cluster was not running at all, other hosts may need this member for their quorum, so this process can "
+    "stay after the command has finished. It waits up to 10 seconds for absent members to start. It then exits when "
+    "the lock's other users have each had one turn and no new one has arrived for 3 seconds, when the other members "
+    "have a quorum without it, or on SIGTERM. While the lock is in use, at most one member leaves every 12 seconds. To "
+    "avoid these delays when you restart a long-running command, run `coordlib serve` beside it. Always do that if the "
+    "log is in etcd.",
     ENVIRONMENT_HELP,
 )
 

@@ -57,10 +57,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.epilog = (
         "On any host, this checks the connection, and reports everything that `coordlib status` does. On a member's "
         "host, it also checks the port and the addresses, and looks for a data directory that is slow, nearly full, "
-        "in memory, on a network file system, outside a volume, emptied, or owned by another member or user. Before "
-        "the member's first start, it is only a warning if no member answers. Run --events before you replace a "
-        "member. A read-only key is enough for --state, and a member that cannot be compared counts as a failure, "
-        "unless its version lacks that check. "
+        "in memory, on a network file system, outside a volume, emptied, or owned by another member or user. If "
+        "this member has never been started, a cluster that does not answer is only a warning. Use --events before "
+        "you replace a member. With --state, which needs only a read-only key, a member whose state cannot be compared "
+        "counts as a failure, unless its version is too old for that check. "
         f"The exit code is 1 if anything needs attention. Warnings do not change it. {ENVIRONMENT_HELP}"
     )
     add_setting_options(parser)
