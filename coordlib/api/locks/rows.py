@@ -17,8 +17,7 @@ The exception is a lock that outlasts a web response. See `coordlib.integrations
 The guide to locks lists the main limits of the rule. These are the finer points:
 
 * A lock from `acquire()` that was lost stops only the transactions that had used it before the loss, because it may
-  have been left to expire on purpose. One that outlives a request of Django or Flask, or a task of Celery, Dramatiq or
-  huey, does not cover the next one on that thread.
+  have been left to expire on purpose.
 * PostgreSQL also has a snapshot at SERIALIZABLE, and any query takes it. If a transaction began before the lock and
   reads under it, we ask the server for its isolation level, in one round trip. A transaction that was open before its
   ORM was patched is assumed to have a snapshot.
@@ -34,7 +33,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, MutableMapping, Sequence
 from contextvars import ContextVar
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 from weakref import WeakKeyDictionary, WeakSet
 
 from coordlib.api.locks.acquisition import Acquisition, moments
@@ -231,6 +230,11 @@ def _runs_in_background(writer: Owner, lock: Acquisition) -> bool:
     return writer not in (lock.owner, current_owner()) and not has_finished(writer)
 
 
+def _is_single_change(text: str) -> bool:
+    """Return True for one INSERT, UPDATE or the like, which reports its row count and is undone if it fails."""
+    return first_word(text) in ROW_CHANGES and ";" not in text.rstrip().removesuffix(";")
+
+
 class WatchedStatements(WatchedTransaction):
     """
     A transaction on one connection, which is judged by the text of its statements.
@@ -241,7 +245,7 @@ class WatchedStatements(WatchedTransaction):
 
     shared_reads: MutableMapping[Acquisition, str] = stale_reads
     _isolation: object = None  # asked of the server, and only if it matters
-    _first_write_under: Sequence[Acquisition] = ()  # the locks under which only the running statement may change rows
+    _first_write_under: Sequence[Acquisition] = ()  # the locks whose only write is the running statement
 
     def __init__(self, dialect: Dialect, snapshot: Snapshot | None) -> None:
         super().__init__()
@@ -250,7 +254,6 @@ class WatchedStatements(WatchedTransaction):
         self._read_under: dict[Acquisition, str] = {}  # with the error message for a write, after a stale read
         # The locks that had writes when each savepoint was set. A savepoint from before the first write is left out.
         self._savepoints: dict[str, set[Acquisition]] = {}
-        self._unchanged_under: set[Acquisition] = set()  # the locks under which its writes have changed no rows
 
     @property
     def used_locks(self) -> Container[Acquisition]:
@@ -300,10 +303,7 @@ class WatchedStatements(WatchedTransaction):
                 self.shared_reads[lock] = problem
         if word in ROW_CHANGES or self._is_write(text):
             self.refuse_stale_write(locks)
-            self._first_write_under = [
-                each for each in locks if each not in self._written or each in self._unchanged_under
-            ]
-            self._unchanged_under.difference_update(locks)
+            self._first_write_under = [lock for lock in locks if lock not in self._written]
             self.note_write(locks, text)
 
     @property
@@ -311,33 +311,32 @@ class WatchedStatements(WatchedTransaction):
         """True if it matters whether the statement that has just been recorded really writes."""
         return bool(self._first_write_under)
 
-    def note_result(self, text: str, row_count: int, ask: Callable[[str], Sequence[object]]) -> None:
-        """Record that the statement has run to its end, because it may have changed nothing after all."""
-        if first_word(text) in ROW_CHANGES:
-            if row_count == 0:
-                self.note_no_change()
-        elif self._dialect is Dialect.POSTGRESQL and self._is_harmless_call(text, ask):
+    def note_result(self, text: str, cursor: Any, ask: Callable[[str], Sequence[object]]) -> None:
+        """Exempt the statement that has just run on the driver's `cursor`, if it has changed nothing after all."""
+        is_postgresql = self._dialect is Dialect.POSTGRESQL
+        if _is_single_change(text):
+            # With RETURNING, SQLite counts the rows only as they are fetched.
+            is_counted = is_postgresql or cursor.description is None
+            has_written = cursor.rowcount != 0 or not is_counted
+        elif "nextval" in text.lower():
+            has_written = True  # the server would say so only now and then, and a test would miss the refusal
+        elif is_postgresql and Impact.WRITES not in describe(text, self._dialect).impact:
+            (number,) = ask("SELECT pg_current_xact_id_if_assigned()")
+            has_written = number is not None
+        else:
+            has_written = True
+        self.settle(has_written=has_written)
+
+    def note_failure(self, text: str) -> None:
+        """Exempt the statement that has just failed, unless it may have failed halfway, as a procedure can."""
+        self.settle(has_written=not _is_single_change(text))
+
+    def settle(self, *, has_written: bool) -> None:
+        """Record whether the latest statement has really written."""
+        if not has_written:
             for lock in self._first_write_under:
                 self.forget(lock)
         self._first_write_under = ()
-
-    def _is_harmless_call(self, text: str, ask: Callable[[str], Sequence[object]]) -> bool:
-        # The server counts `nextval` as a write only now and then, so a test would miss the refusal.
-        if "nextval" in text.lower() or Impact.WRITES in describe(text, self._dialect).impact:
-            return False
-        (number,) = ask("SELECT pg_current_xact_id_if_assigned()")
-        return number is None
-
-    def note_no_change(self) -> None:
-        """Record that the statement has failed, or has matched no rows."""
-        self._unchanged_under.update(self._first_write_under)
-        self._first_write_under = ()
-
-    def note_release(self, lock: Acquisition) -> str:
-        # A block may give up after such a write without a rollback. A later commit is still refused, so that a test
-        # with an empty table shows the mistake, and because a trigger may have written.
-        problem = super().note_release(lock)
-        return "" if lock in self._unchanged_under else problem
 
     def _keeps_snapshot(self, ask: Callable[[str], Sequence[object]]) -> bool:
         if self._isolation is None:

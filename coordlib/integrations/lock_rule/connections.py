@@ -185,16 +185,21 @@ def _awaiting_result(connection: Connection | None) -> list[_Transaction]:
     return [transaction for transaction in (real, real.joined) if transaction and transaction.awaits_result]
 
 
-def _note_result(connection: Connection, cursor: Any, sql: str, _: object, context: Any, __: bool) -> None:
-    # A streaming query runs only as its rows are fetched.
-    if context is not None and not context.execution_options.get("stream_results"):
-        for transaction in _awaiting_result(connection):
-            transaction.note_result(sql, cursor.rowcount, partial(_ask, connection))
+def _note_result(connection: Connection, cursor: Any, sql: str, _: object, context: Any, is_many: bool) -> None:
+    for transaction in _awaiting_result(connection):
+        # In these cases, the cursor has only part of the result.
+        if is_many or context is None or context.execution_options.get("stream_results"):
+            transaction.settle(has_written=True)
+        else:
+            transaction.note_result(sql, cursor, partial(_ask, connection))
 
 
 def _note_error(error: ExceptionContext) -> None:
     for transaction in _awaiting_result(error.connection):
-        transaction.note_no_change()
+        if getattr(error.execution_context, "executemany", True):  # the earlier rows may have been written
+            transaction.settle(has_written=True)
+        else:
+            transaction.note_failure(error.statement or "")
 
 
 def _ask(connection: Connection, query: str) -> Sequence[object]:

@@ -145,10 +145,15 @@ def _wrap_execute(execute: Function) -> Function:
         if cursor.db.autocommit:
             return execute(cursor, sql, *arguments, **options)
         transaction = _note_statement(cursor, sql)
-        result = execute(cursor, sql, *arguments, **options)
         # A named cursor runs its query only when the rows are fetched.
-        if transaction is not None and transaction.awaits_result and not getattr(cursor.cursor, "name", None):
-            transaction.note_result(text_of(sql), cursor.rowcount, partial(_ask, cursor.db))
+        if transaction is None or not transaction.awaits_result or getattr(cursor.cursor, "name", None):
+            return execute(cursor, sql, *arguments, **options)
+        try:
+            result = execute(cursor, sql, *arguments, **options)
+        except Error:
+            transaction.note_failure(text_of(sql))
+            raise
+        transaction.note_result(text_of(sql), cursor.cursor, partial(_ask, cursor.db))
         return result
 
     return watched

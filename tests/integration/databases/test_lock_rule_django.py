@@ -10,7 +10,7 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django import test as django_test
 from django.core.handlers.base import BaseHandler
-from django.db import connection, connections, transaction
+from django.db import DatabaseError, connection, connections, transaction
 from django.test.utils import CaptureQueriesContext
 
 import coordlib
@@ -245,9 +245,29 @@ def test_every_method_of_a_cursor_counts(cluster: coordlib.Cluster, method: str)
 
 
 @everywhere
-def test_an_empty_table_does_not_hide_an_early_release(cluster: coordlib.Cluster, setting: Any) -> None:
-    with setting(), refused(), transaction.atomic(), cluster.lock("a"):
-        run("DELETE FROM django_row")
+def test_a_statement_that_changes_no_rows_is_no_write(cluster: coordlib.Cluster, setting: Any) -> None:
+    with setting():
+        add()
+        with transaction.atomic(), cluster.lock("a"):
+            run("DELETE FROM django_row WHERE name = 'missing'")
+        with refused(), transaction.atomic(), cluster.lock("a"):
+            run("DELETE FROM django_row WHERE name = 'a'")
+            run("DELETE FROM django_row WHERE name = 'missing'")
+        assert rows() == ["a"]
+
+
+def test_a_statement_that_fails_is_no_write(cluster: coordlib.Cluster) -> None:
+    with transaction.atomic():
+        with cluster.lock("a"), pytest.raises(DatabaseError):
+            run("INSERT INTO missing VALUES (1)")
+        transaction.set_rollback(True)
+
+
+@only_postgresql
+def test_the_row_count_of_a_script_hides_no_write(cluster: coordlib.Cluster) -> None:
+    with refused(), transaction.atomic(), cluster.lock("a"):
+        run("DELETE FROM django_row; INSERT INTO django_row VALUES ('a')")
+    assert rows() == []
 
 
 @only_postgresql

@@ -459,15 +459,14 @@ def test_only_the_applications_own_snapshot_counts_in_a_test(cluster: coordlib.C
         save(session, "stale")
 
 
-def test_a_block_may_give_up_after_a_write_that_changes_no_rows(cluster: coordlib.Cluster, session: Session) -> None:
+def test_a_statement_that_changes_no_rows_is_no_write(cluster: coordlib.Cluster, session: Session) -> None:
     save(session, "old")
     with cluster.lock("a"):
         session.execute(text("DELETE FROM item WHERE name = 'missing'"))
-    with refused():
-        session.commit()
-    session.rollback()
-    with cluster.lock("a"), pytest.raises(IntegrityError):
+    session.commit()
+    with pytest.raises(IntegrityError), session.begin_nested(), cluster.lock("a"):
         session.execute(insert(Order).values(name="old"))
+    session.commit()
 
 
 @pytest.mark.parametrize("order", [("old", "missing"), ("missing", "old")])
