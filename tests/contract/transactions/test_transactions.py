@@ -274,7 +274,7 @@ def test_a_forked_child_cannot_use_the_transaction_of_its_parent(cluster: coordl
         with pytest.raises(ForkedError):
             tx.remaining()
 
-    with cluster.transaction() as tx:
+    with cluster.transaction(timeout=60) as tx:  # forking a worker that has run thousands of tests can take seconds
         stock["a"] = 1
         in_child(child)
     assert stock.snapshot() == {"a": 1}
