@@ -23,8 +23,8 @@ from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from typing import Final, TypeVar
 
-from coordlib.api.context.deferral import check_not_deferred, deferring_scope
 from coordlib.api.context.scope import Scope, ScopeRole
+from coordlib.api.on_commit.deferral import check_not_deferred, deferring_scope
 
 __all__ = [
     "check_poll",

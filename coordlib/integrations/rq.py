@@ -32,8 +32,8 @@ from rq.job import Job, JobStatus
 from rq.queue import EnqueueData, Queue
 from rq.utils import now
 
-from coordlib.api.context.deferral import check_not_deferred, defer, is_deferring
 from coordlib.api.context.scope import Scope
+from coordlib.api.on_commit.deferral import check_not_deferred, defer, is_deferring
 from coordlib.integrations.queues import (
     check_poll,
     is_in_eager_task,

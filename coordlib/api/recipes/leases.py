@@ -17,10 +17,10 @@ from functools import partial
 from typing import Final, NamedTuple, NoReturn
 
 from coordlib.api.base import NOT_GIVEN, Node, Token, encode_name
-from coordlib.api.context.deferral import check_not_retried
 from coordlib.api.encoding.codec import encode_key, encode_value
 from coordlib.api.maps.backends import ReplicatedMap
 from coordlib.api.maps.expiry import encode_ttl
+from coordlib.api.on_commit.deferral import check_not_retried
 from coordlib.api.recipes.prefixes import undo_write, unique_name
 from coordlib.api.routing import shard_for
 from coordlib.errors import (

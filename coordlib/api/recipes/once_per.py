@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from coordlib.api.base import Node, encode_name
-from coordlib.api.context.deferral import check_not_retried
 from coordlib.api.encoding.codec import encode_key, encode_value
 from coordlib.api.maps.backends import ReplicatedMap
 from coordlib.api.maps.expiry import encode_ttl
+from coordlib.api.on_commit.deferral import check_not_retried
 from coordlib.config.model import milliseconds
 from coordlib.errors import KeyExists
 from coordlib.operations.request import OpGen

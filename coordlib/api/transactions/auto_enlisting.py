@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
 from coordlib.api.base import Node
-from coordlib.api.context.hook_registrar import HookRegistrar
 from coordlib.api.context.hooks import Hook
 from coordlib.api.context.lookup import current_scope, innermost_scope
 from coordlib.api.context.scope import Scope, ScopeRole, current_context
+from coordlib.api.on_commit.hook_registrar import HookRegistrar
 from coordlib.api.transactions.opening import aopen_branch, branch_of, late_connection_error, open_branch
 from coordlib.errors import RefusalReason, UsageError
 from coordlib.operations.aio import running_loop

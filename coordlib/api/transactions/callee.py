@@ -36,11 +36,11 @@ from typing import Final, Protocol
 
 from coordlib.api.base import Node
 from coordlib.api.buffer.write_buffer import WriteBuffer
-from coordlib.api.context.background_hooks import WaitingHooks
-from coordlib.api.context.hook_runner import HookRunner
 from coordlib.api.context.ranks import rank_service
 from coordlib.api.context.scope import FailureRecorder, Scope, ScopeRole
 from coordlib.api.locks.holds import enter_keeper
+from coordlib.api.on_commit.background_hooks import WaitingHooks
+from coordlib.api.on_commit.hook_runner import HookRunner
 from coordlib.api.routing import sender
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.locks import TransactionLocks

@@ -15,9 +15,9 @@ from typing import Any, Final
 
 from coordlib.api.activities import Activity, ActivityKind
 from coordlib.api.base import Node
-from coordlib.api.context.background_hooks import WaitingHooks
-from coordlib.api.context.hook_runner import HookRunner
 from coordlib.api.context.scope import Scope
+from coordlib.api.on_commit.background_hooks import WaitingHooks
+from coordlib.api.on_commit.hook_runner import HookRunner
 from coordlib.api.transactions.agent import RecoveryAgent
 from coordlib.errors import CoordError
 from coordlib.operations.pool import WorkerPool

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
 from coordlib.api.base import AsyncBlock, K, Node, Revision, V
 from coordlib.api.context.guards import Guard, fence_of
-from coordlib.api.context.hook_registrar import HookRegistrar
 from coordlib.api.context.hooks import Hook
 from coordlib.api.context.lookup import current_scope
 from coordlib.api.context.scope import Scope, ScopeRole
@@ -25,6 +24,7 @@ from coordlib.api.encoding.codec import Codec
 from coordlib.api.maps.async_map import AsyncMap
 from coordlib.api.maps.counters import AsyncCounter, Counter
 from coordlib.api.maps.map import Map
+from coordlib.api.on_commit.hook_registrar import HookRegistrar
 from coordlib.api.streams.stream import AsyncStream, Stream
 from coordlib.api.transactions import enlisting
 from coordlib.api.transactions.initiator import join_or_begin

@@ -32,8 +32,8 @@ from celery.result import AsyncResult, ResultSet
 from kombu.connection import Connection
 from kombu.serialization import registry
 
-from coordlib.api.context.deferral import check_not_deferred, defer, is_deferring
 from coordlib.api.context.independence import IndependentBlock
+from coordlib.api.on_commit.deferral import check_not_deferred, defer, is_deferring
 from coordlib.errors import UsageError
 from coordlib.integrations.celery.replacement import CELERY
 from coordlib.integrations.queues import (

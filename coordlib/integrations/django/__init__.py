@@ -2,7 +2,7 @@
 
 from importlib import import_module
 
-from coordlib.api.context.variables import ADOPT_VARIABLES
+from coordlib.api.on_commit.variables import ADOPT_VARIABLES
 
 __all__ = ["check_asgiref"]
 

@@ -24,9 +24,9 @@ from django.core import mail
 from django.core.mail.backends import smtp
 from django.utils.functional import Promise
 
-from coordlib.api.context.deferral import defer, is_deferring
 from coordlib.api.context.independence import IndependentBlock
-from coordlib.api.context.outages import is_outage
+from coordlib.api.on_commit.deferral import defer, is_deferring
+from coordlib.api.on_commit.outages import is_outage
 from coordlib.databases.django.catalogue import DJANGO
 from coordlib.integrations.queues import scope_deferring
 from coordlib.patches import Function, PatchSet, When

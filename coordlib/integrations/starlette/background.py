@@ -35,11 +35,11 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from coordlib.api.activities import Activity, ActivityKind
-from coordlib.api.context.deferral import deferring_scope, is_deferring
 from coordlib.api.context.independence import IndependentBlock
 from coordlib.api.context.lookup import innermost_scope
 from coordlib.api.context.scope import Scope, ScopeRole, current_context, leave_finished_transactions
 from coordlib.api.locks.holds import context_holds, hold_references
+from coordlib.api.on_commit.deferral import deferring_scope, is_deferring
 from coordlib.integrations.starlette import STARLETTE
 from coordlib.patches import Function, Library, PatchSet, PrivateName, When
 from coordlib.patches.thread_pools import leave_voted_request

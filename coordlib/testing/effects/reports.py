@@ -19,8 +19,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from coordlib.api.context.deferral import is_deferring
 from coordlib.api.context.scope import Scope
+from coordlib.api.on_commit.deferral import is_deferring
 from coordlib.errors import ConfigError
 from coordlib.integrations import MODULES
 from coordlib.testing.effects.stacks import Stack, StackFrame, application_frames, current_stack, passes_through

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 import coordlib
-from coordlib.api.context.deferral import defer
+from coordlib.api.on_commit.deferral import defer
 from tests.support.programs import until
 
 
@@ -92,7 +92,7 @@ async def test_an_async_handlers_event_waits_for_its_messages(cluster: coordlib.
 
 
 def test_the_next_worker_sends_the_message_of_one_that_has_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coordlib.api.context.republishing.MESSAGES_MAX", 0)
+    monkeypatch.setattr("coordlib.api.on_commit.republishing.MESSAGES_MAX", 0)
     broker = Broker()
     with coordlib.local() as cluster:
         handlers = {"Paid": cluster.transactional(lambda event: broker.defer("invoice"))}
@@ -145,7 +145,7 @@ def test_the_handler_is_repeated_if_its_message_could_miss_a_thread_local(
     local: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     undeclared = Mock(explain_undeclared=lambda: "the tenant is not declared")
-    monkeypatch.setattr("coordlib.api.context.hook_runner.process_hook_states", [undeclared])
+    monkeypatch.setattr("coordlib.api.on_commit.hook_runner.process_hook_states", [undeclared])
     broker = Broker()
 
     @local.transactional

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import coordlib
-from coordlib.api.context.deferral import defer
+from coordlib.api.on_commit.deferral import defer
 from tests.support.programs import until
 from tests.support.services import call
 
@@ -158,7 +158,7 @@ def test_messages_are_retried_in_order_with_their_variables_and_delay_no_other_l
 def test_a_message_beyond_the_bounds_is_logged_as_an_error(
     bound: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(f"coordlib.api.context.republishing.{bound}", 0)
+    monkeypatch.setattr(f"coordlib.api.on_commit.republishing.{bound}", 0)
     with coordlib.local() as cluster:
         with cluster.transaction():
             Broker().send("invoice")
@@ -169,7 +169,7 @@ def test_a_message_beyond_the_bounds_is_logged_as_an_error(
 def test_closing_makes_a_last_attempt_and_logs_what_is_left(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("coordlib.api.context.republishing.PAUSE_MS", 3_600_000)
+    monkeypatch.setattr("coordlib.api.on_commit.republishing.PAUSE_MS", 3_600_000)
     down, recovered = Broker(), Broker()
     with coordlib.local() as cluster:
         with cluster.transaction():

@@ -12,7 +12,7 @@ import anyio
 import pytest
 
 import coordlib
-from coordlib.api.context.deferral import defer, deferring_scope
+from coordlib.api.on_commit.deferral import defer, deferring_scope
 from coordlib.errors import CommitTimeout
 from coordlib.operations.request import Pause
 from coordlib.txn import commit, recovery
@@ -88,7 +88,7 @@ async def test_a_hook_keeps_its_own_timeouts_and_its_callers_locks(cluster: coor
 
 
 async def test_a_hook_that_hangs_is_cancelled_in_the_end(cluster: coordlib.AsyncCluster, monkeypatch, caplog) -> None:
-    monkeypatch.setattr("coordlib.api.context.hook_runner.CANCELLATION_GRACE_SECONDS", 0.01)
+    monkeypatch.setattr("coordlib.api.on_commit.hook_runner.CANCELLATION_GRACE_SECONDS", 0.01)
     sent = []
 
     async def hang() -> None:
@@ -225,7 +225,7 @@ def test_a_message_that_stops_waiting_for_its_outcome_is_logged_as_an_error(boun
 
 def test_only_messages_wait_if_hooks_could_miss_a_thread_local(monkeypatch, caplog) -> None:
     undeclared = Mock(explain_undeclared=lambda: "the tenant is not declared")
-    monkeypatch.setattr("coordlib.api.context.hook_runner.process_hook_states", [undeclared])
+    monkeypatch.setattr("coordlib.api.on_commit.hook_runner.process_hook_states", [undeclared])
     seen = []
     with coordlib.local() as cluster:
         outage = Outage(monkeypatch, is_decided=True)

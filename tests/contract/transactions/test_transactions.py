@@ -13,7 +13,7 @@ import pytest
 import coordlib
 from coordlib import Put
 from coordlib.api.base import ask_gen
-from coordlib.api.context.deferral import defer
+from coordlib.api.on_commit.deferral import defer
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.errors import (
     FlavourError,

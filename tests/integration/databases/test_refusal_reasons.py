@@ -13,7 +13,7 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
 
 from coordlib import TransactionAborted, TransactionRefused, UsageError
-from coordlib.api.context.deferral import check_not_deferred, defer
+from coordlib.api.on_commit.deferral import check_not_deferred, defer
 from coordlib.databases import SQLAlchemy
 from coordlib.errors import ConfigError, FlavourError, ResourceNotTwoPhase
 from coordlib.txn.work import BRANCHES_MAX

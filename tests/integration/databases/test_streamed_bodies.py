@@ -23,7 +23,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 import coordlib
-from coordlib.api.context.deferral import defer, is_deferring
+from coordlib.api.on_commit.deferral import defer, is_deferring
 from coordlib.contrib.django import TransactionMiddleware
 from coordlib.contrib.httpx import AsyncTransport, Transport
 from coordlib.contrib.web import HEADER, VOTE_HEADER, ASGIMiddleware, WSGIMiddleware

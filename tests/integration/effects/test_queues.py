@@ -29,7 +29,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 import coordlib
 from coordlib import Cluster, TransactionAborted, TransactionRefused, UsageError
-from coordlib.api.context.deferral import deferring_scope
+from coordlib.api.on_commit.deferral import deferring_scope
 from tests.support.databases import Postgres
 from tests.support.programs import ROOT, until
 from tests.support.queues_app import Queues, echo

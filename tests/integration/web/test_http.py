@@ -27,7 +27,7 @@ from starlette.middleware.base import BaseHTTPMiddleware
 from starlette.routing import Mount, Route
 
 import coordlib
-from coordlib.api.context.deferral import defer
+from coordlib.api.on_commit.deferral import defer
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.contrib.httpx import AsyncTransport, Transport
 from coordlib.contrib.requests import Adapter

@@ -65,7 +65,7 @@ MUTANTS = (
         "test_a_task_that_outlives_its_transaction_can_only_send_after_a_commit",
         [
             Edit(
-                "coordlib.api.context.hook_registrar:HookRegistrar.defer",
+                "coordlib.api.on_commit.hook_registrar:HookRegistrar.defer",
                 "scope.work.has_committed",
                 "scope.work.has_committed or _mutant_hit()",
             )

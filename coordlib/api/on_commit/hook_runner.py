@@ -5,7 +5,7 @@ A hook either comes from the application, or publishes a message, such as a task
 commit. `HookRunner` decides which hooks run and in what order, and `_HookCall` decides how each one is called. The
 methods that end in `_gen` are generators. They yield a `Do(run, arun)` to have a thread call `run()`, or an asyncio
 task await `arun()`. A message that meets an outage of its broker is left to `republishing`.
-If an event's handler has begun the transaction, whatever fails is also recorded in its `owed_messages`.
+If an event's handler has begun the transaction, whatever fails is also recorded in `api.context.owed_messages`.
 
 A hook does not always run on the thread that began the transaction. Django opens a database connection for each thread,
 and only closes it at the end of a web request. So on any other thread, `_HookCall` treats the hook like a request, and
@@ -23,10 +23,10 @@ from functools import partial
 from typing import Any, Final
 
 from coordlib.api.context.hooks import Moment, PendingHook, warn_dropped
-from coordlib.api.context.outages import is_outage
 from coordlib.api.context.owed_messages import OwedMessages
-from coordlib.api.context.republishing import CommittedMessage, Republisher, log_lost
 from coordlib.api.context.scope import Scope
+from coordlib.api.on_commit.outages import is_outage
+from coordlib.api.on_commit.republishing import CommittedMessage, Republisher, log_lost
 from coordlib.api.owners import Owner, current_owner, deputising_for
 from coordlib.errors import CoordError, FlavourError
 from coordlib.frameworks import frameworks, like_a_request

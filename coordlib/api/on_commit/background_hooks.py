@@ -12,8 +12,8 @@ from contextvars import Context
 
 from coordlib.api.activities import Activity, ActivityKind
 from coordlib.api.base import Node
-from coordlib.api.context.hook_runner import HookRunner
 from coordlib.api.context.scope import Scope
+from coordlib.api.on_commit.hook_runner import HookRunner
 from coordlib.api.routing import sender
 from coordlib.config.model import TRANSACTION_TIMEOUT_MS_MAX
 from coordlib.operations.aio import asyncio

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from coordlib.api.base import Node
-from coordlib.api.context.outages import is_outage
+from coordlib.api.on_commit.outages import is_outage
 from coordlib.operations.backoff import backoff
 from coordlib.operations.pool import join
 from coordlib.operations.request import OpGen

@@ -15,7 +15,7 @@ from functools import partial
 
 from coordlib.api.context.hooks import Hook, Moment, PendingHook, check_hook
 from coordlib.api.context.scope import Scope, ScopeRole
-from coordlib.api.context.variables import capture_variables
+from coordlib.api.on_commit.variables import capture_variables
 from coordlib.frameworks import frameworks
 from coordlib.operations.aio import running_loop
 from coordlib.txn.orms import InThread, Origin, process_hook_states

@@ -25,12 +25,12 @@ from contextlib import nullcontext
 from functools import partial
 
 from coordlib.api.base import Node
-from coordlib.api.context.hook_registrar import HookRegistrar
 from coordlib.api.context.hooks import Hook, check_hook, start_hook
 from coordlib.api.context.independence import IndependentBlock
 from coordlib.api.context.lookup import check_for_escape, current_scope, innermost_scope, scope_of_other_object
-from coordlib.api.context.orm_commits import run_after_orm_commits
 from coordlib.api.context.scope import Scope, ScopeRole, current_context
+from coordlib.api.on_commit.hook_registrar import HookRegistrar
+from coordlib.api.on_commit.orm_commits import run_after_orm_commits
 from coordlib.errors import FlavourError, UsageError
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.patches.thread_pools import running_job

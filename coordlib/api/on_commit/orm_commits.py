@@ -10,7 +10,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable
 
-from coordlib.api.context.variables import capture_variables
+from coordlib.api.on_commit.variables import capture_variables
 from coordlib.databases.django.atomic_blocks import open_atomic_blocks
 from coordlib.frameworks import orm_transaction_finders
 from coordlib.operations.aio import asyncio
