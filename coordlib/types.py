@@ -47,11 +47,11 @@ from coordlib.api.streams.events import Event
 from coordlib.api.streams.repositories import Aggregates, AsyncAggregates
 from coordlib.api.streams.stream import Appended, AsyncStream, Stream
 from coordlib.api.streams.subscriptions import AsyncSubscription, Subscription
-from coordlib.api.transactions.exports import ExportedCall
-from coordlib.api.transactions.joining import AsyncCalleeTransaction, CalleeTransaction
+from coordlib.api.transactions.callees.joining import AsyncCalleeTransaction, CalleeTransaction
+from coordlib.api.transactions.calls.exports import ExportedCall
+from coordlib.api.transactions.calls.services import AsyncService, Service
 from coordlib.api.transactions.lookup import Outcome
 from coordlib.api.transactions.options import Propagation, TransactionOptions
-from coordlib.api.transactions.services import AsyncService, Service
 from coordlib.api.transactions.transaction import AsyncTransaction, Transaction, TransactionState
 from coordlib.errors import AbortReason, RefusalReason
 

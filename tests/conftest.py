@@ -195,7 +195,7 @@ def long_commit_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """
     for name in ("GRACE_MS", "ABORT_MS"):
         monkeypatch.setattr(f"coordlib.txn.commit.{name}", 30_000)
-    monkeypatch.setattr("coordlib.api.transactions.callee.HOOKS_SECONDS", 30)
+    monkeypatch.setattr("coordlib.api.transactions.callees.callee.HOOKS_SECONDS", 30)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -16,7 +16,7 @@ from coordlib.api.streams.aggregates import Aggregate
 from coordlib.api.streams.event_decorator import event
 from coordlib.api.streams.events import Event
 from coordlib.api.streams.stream import ANY, EXISTS, NO_STREAM, AsyncStream, Stream
-from coordlib.api.transactions.service_errors import raises
+from coordlib.api.transactions.calls.service_errors import raises
 from coordlib.api.transactions.transaction import AsyncTransaction, Transaction
 
 __all__ = [

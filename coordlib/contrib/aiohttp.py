@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Final
 
 from coordlib import patches
-from coordlib.api.transactions.exports import ExportedCall, note_pool_wait
+from coordlib.api.transactions.calls.exports import ExportedCall, note_pool_wait
 from coordlib.contrib.web import HEADER
 from coordlib.contrib.web.caller import Origins
 from coordlib.patches import Function, Library, Patch, When

@@ -15,7 +15,7 @@ from typing import Any
 from sqlalchemy import Connection
 
 from coordlib import AsyncCluster, Cluster
-from coordlib.api.transactions.migrations import finish_abandoned
+from coordlib.api.transactions.recovery.migrations import finish_abandoned
 from coordlib.databases.listing import list_branches
 from coordlib.errors import UsageError
 

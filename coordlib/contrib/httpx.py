@@ -19,7 +19,7 @@ from importlib.util import find_spec
 from types import ModuleType
 from typing import Any, Self
 
-from coordlib.api.transactions.exports import ExportedCall, note_pool_wait
+from coordlib.api.transactions.calls.exports import ExportedCall, note_pool_wait
 from coordlib.contrib.web import HEADER
 from coordlib.contrib.web.caller import Origins
 from coordlib.system import fork

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from copy import copy
 from typing import Any, TypedDict, Unpack
 
-from coordlib.api.transactions.exports import ExportedCall, note_pool_wait
+from coordlib.api.transactions.calls.exports import ExportedCall, note_pool_wait
 from coordlib.contrib.web import HEADER
 from coordlib.contrib.web.caller import Origins
 from coordlib.system import fork

@@ -9,8 +9,8 @@ from typing import Any
 from coordlib import AsyncCluster, Cluster
 from coordlib.api.base import Node
 from coordlib.api.context.lookup import request_scope
+from coordlib.api.transactions.callees.joining import CalleeTransaction, join_gen
 from coordlib.api.transactions.coordinator import Coordinator
-from coordlib.api.transactions.joining import CalleeTransaction, join_gen
 from coordlib.contrib.web.callee import abort_on_server_error, note_response
 from coordlib.contrib.web.headers import HEADER, VOTE_HEADER
 from coordlib.errors import TransactionAborted

@@ -25,8 +25,8 @@ from typing import Final, NamedTuple
 
 from coordlib import errors
 from coordlib.errors import AbortReason, KeyExists, KeyMissing, TransactionAborted, TransactionConflict, ValueUnreadable
-from coordlib.timeouts import timeout_note_of
 from coordlib.txn.gtid import text_of
+from coordlib.txn.timeouts import timeout_note_of
 
 __all__ = [
     "TransactionFault",

@@ -11,7 +11,7 @@ There are three ways to take over from the initiator:
 * `recovery_sweep.sweep_gen` starts from the log, and checks each branch that was never reported as finished.
 
 Recovery never guesses an outcome; it always asks the log (see `recovery_requests`). It has no clock and no schedule of
-its own: `api.transactions.agent` decides when each of the three runs.
+its own: `api.transactions.recovery.agent` decides when each of the three runs.
 
 Invariant: a branch that the log has committed is never rolled back as a duplicate. A process that knows itself to be on
 an unrelated server leaves it pending. One that merely cannot find it leaves a record, in case the branch turns up.

@@ -116,7 +116,7 @@ class ServiceBranches:
 
     It has three groups of callers:
 
-    * The host of a service (`api.transactions.hosting`) passes each message to `handle_gen`.
+    * The host of a service (`api.transactions.callees.hosting`) passes each message to `handle_gen`.
     * A callee calls `add` when its request begins, and `vote_gen` or `give_up` when the request ends.
     * A background agent polls `due` and `callers_to_check`, and passes their results to `inquire_gen` and
       `check_callers_gen`. This ends the branches whose initiator has fallen silent. It also polls `forget_old`.

@@ -14,7 +14,6 @@ from collections.abc import Callable
 from typing import Any, Final, Literal
 
 from coordlib.errors import AbortReason, TransactionAborted
-from coordlib.timeouts import describe_times
 from coordlib.txn.aborts import TransactionFault, abort_error, describe_abort
 from coordlib.txn.advisory import AdvisoryLocks
 from coordlib.txn.branches import Branch, Recoverable, RowLock
@@ -24,6 +23,7 @@ from coordlib.txn.gtid import text_of
 from coordlib.txn.participants import Participant
 from coordlib.txn.remote_participant import RemoteParticipant
 from coordlib.txn.reservations import Reservations
+from coordlib.txn.timeouts import describe_times
 from coordlib.txn.undone_calls import UndoneCalls
 
 __all__ = ["BRANCHES_MAX", "BranchContext", "Stage", "Work", "warn_of_refusal"]

@@ -138,7 +138,7 @@ def old_usage(request: pytest.FixtureRequest) -> Counter[str]:
 @pytest.fixture
 def no_wait_for_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make service calls fail immediately if no process hosts the service, instead of waiting for one to start."""
-    monkeypatch.setattr("coordlib.api.transactions.service_calls.HOST_WAIT_SHARE", 0)
+    monkeypatch.setattr("coordlib.api.transactions.calls.service_calls.HOST_WAIT_SHARE", 0)
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -47,7 +47,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 import coordlib
 from coordlib import databases
-from coordlib.api.transactions.agent import RecoveryAgent
+from coordlib.api.transactions.recovery.agent import RecoveryAgent
 from coordlib.cli import app
 from coordlib.testing.databases import PostgreSQLServer
 from tests.support.command_line import start_members

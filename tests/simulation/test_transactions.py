@@ -214,7 +214,7 @@ def test_a_caller_finds_a_replacement_host_at_once_and_an_additional_one_within_
         time.sleep(1)
         assert {who.name(), who.name()} == {"new", "extra"}
 
-    monkeypatch.setattr("coordlib.api.transactions.service_calls.HOST_WAIT_SHARE", 0)
+    monkeypatch.setattr("coordlib.api.transactions.calls.service_calls.HOST_WAIT_SHARE", 0)
     with Simulation() as sim:
         for name in ("old", "new", "extra"):
             sim.start(name, host, name)

@@ -48,7 +48,7 @@ from typing import Final, NamedTuple
 from uuid import UUID
 
 import coordlib
-from coordlib.api.transactions.shared_names import SHARED_NAMES_MAP
+from coordlib.api.transactions.recovery.shared_names import SHARED_NAMES_MAP
 from coordlib.contrib.web import expecting, independent_calls
 from coordlib.errors import CoordError, DefiniteError, IndeterminateError, ServiceError, TransactionAborted
 from coordlib.testing import Simulation

@@ -15,11 +15,11 @@ from typing import Any, TypeVar
 from coordlib import patches
 from coordlib.api.cluster.node import ClusterNode
 from coordlib.api.cluster.registrations import Registration
-from coordlib.api.transactions.agent import RecoveryAgent
 from coordlib.api.transactions.auto_enlisting import AutoEnlisterFinder
-from coordlib.api.transactions.handler_methods import operations_of
-from coordlib.api.transactions.hosting import Host
-from coordlib.api.transactions.services import check_service_name, remember_service_name
+from coordlib.api.transactions.callees.handler_methods import operations_of
+from coordlib.api.transactions.callees.hosting import Host
+from coordlib.api.transactions.calls.services import check_service_name, remember_service_name
+from coordlib.api.transactions.recovery.agent import RecoveryAgent
 from coordlib.config.directories import check_data_path
 from coordlib.errors import UsageError
 from coordlib.system import triggers

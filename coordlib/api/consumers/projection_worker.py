@@ -44,7 +44,7 @@ from coordlib.api.streams.subscriptions import BatchSubscription
 from coordlib.errors import ClusterClosed, CoordError, ForkedError
 from coordlib.frameworks import like_a_request
 from coordlib.operations.request import Do, OpGen
-from coordlib.timeouts import timeout_note_of
+from coordlib.txn.timeouts import timeout_note_of
 
 __all__ = ["ProjectionWorker"]
 

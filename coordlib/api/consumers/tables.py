@@ -35,8 +35,8 @@ from coordlib.databases.view_batches import only_writing_through
 from coordlib.errors import ConditionFailed, UsageError
 from coordlib.system import fork
 from coordlib.system.triggers import VIEW_BATCH
-from coordlib.timeouts import TIMED_OUT, add_timeout_note, describe_times
 from coordlib.txn.gtid import TAG_SIZE, BranchName
+from coordlib.txn.timeouts import TIMED_OUT, add_timeout_note, describe_times
 
 __all__ = ["Checkpoint", "DatabaseView", "overtaken"]
 

@@ -17,18 +17,18 @@ Several objects could be called "the transaction", and each has one job:
 
 The modules of this package, in an order for reading:
 
-* `transaction` has the public classes, and `lifecycle` their state machine. `initiator` and `callee` are the finishers.
+* `transaction` has the public classes, and `lifecycle` their state machine. `initiator` finishes a transaction that
+  this process has begun.
 * `enlisting` adds databases to a transaction, and `auto_enlisting` does so for ORMs. Both use `opening`.
 * `locks` retains a transaction's locks, `failures` reports why it has failed, and `patching` patches other libraries.
 * `late_hooks` runs an initiator's hooks in the background if its block has ended before the outcome was known.
 * `options` validates the options of a transaction, and `lookup` finds its outcome in the log.
-* `decorators` runs a function again after a conflict.
-* `services` has the proxies for other applications. `service_calls` makes their calls, to the hosts that
-  `service_directory` finds, and `hosting` answers them. `handler_methods` finds the operations of a service, and
-  `hosted_service` runs them. `signatures` and `service_errors` convert their values and exceptions.
-* `exports` sends a transaction over HTTP, `joining` receives it, and `sealing` has the keys that both sign with.
+* `decorators` runs a function again after a conflict, unless `iterators` finds that it has consumed an argument.
 * `admission` limits the transactions that run at once, and `stalls` finishes those whose event loop is blocked.
-* `coordinator` is shared by all transactions of a cluster object. It assigns their ids (`gtids`), and has the `agent`
-  that finishes interrupted commits, with `forgetting` and `search_state`. `migrations` waits for that agent before a
-  schema migration, for as long as `branch_wait` decides.
+* `coordinator` is shared by all transactions of a cluster object.
+
+The subpackages have what involves another process:
+
+* `calls` is the caller's side of a call to another application, and `callees` is the side that serves the call.
+* `recovery` finishes the commits that were interrupted, and the branches that dead processes have left behind.
 """

@@ -18,15 +18,15 @@ from typing import Any
 from coordlib.api.base import Node
 from coordlib.api.context.scope import Scope
 from coordlib.api.transactions.admission import Admission
-from coordlib.api.transactions.agent import RecoveryAgent
+from coordlib.api.transactions.recovery.agent import RecoveryAgent
 from coordlib.api.transactions.stalls import StallMonitor
 from coordlib.errors import IndeterminateError, ServiceError, TransactionConflict
 from coordlib.operations.request import OpGen
-from coordlib.timeouts import TIMED_OUT, add_timeout_note
 from coordlib.txn.aborts import causes_of, quote_error, text_of_error
 from coordlib.txn.branches import Recoverable
 from coordlib.txn.gtid import node_tag
 from coordlib.txn.participants import LocalParticipant
+from coordlib.txn.timeouts import TIMED_OUT, add_timeout_note
 from coordlib.txn.work import Work
 
 __all__ = ["Coordinator"]

@@ -31,9 +31,9 @@ from coordlib.errors import (
     TransactionRefused,
     WaitTimeout,
 )
-from coordlib.timeouts import add_explanation
 from coordlib.txn.aborts import TransactionFault, fault_of, text_of_error
 from coordlib.txn.gtid import text_of
+from coordlib.txn.timeouts import add_explanation
 from coordlib.txn.transaction import State, TransactionRecord
 
 __all__ = ["diagnose", "report"]

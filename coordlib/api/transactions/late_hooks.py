@@ -18,7 +18,7 @@ from coordlib.api.base import Node
 from coordlib.api.context.scope import Scope
 from coordlib.api.on_commit.background_hooks import WaitingHooks
 from coordlib.api.on_commit.hook_runner import HookRunner
-from coordlib.api.transactions.agent import RecoveryAgent
+from coordlib.api.transactions.recovery.agent import RecoveryAgent
 from coordlib.errors import CoordError
 from coordlib.operations.pool import WorkerPool
 from coordlib.operations.request import OpGen, Pause

@@ -24,8 +24,8 @@ from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from coordlib.api.context.scope import Scope
-from coordlib.api.transactions.agent import RecoveryAgent
 from coordlib.api.transactions.locks import TransactionLocks
+from coordlib.api.transactions.recovery.agent import RecoveryAgent
 from coordlib.errors import CoordError
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.pool import join

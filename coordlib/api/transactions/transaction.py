@@ -27,10 +27,10 @@ from coordlib.api.maps.map import Map
 from coordlib.api.on_commit.hook_registrar import HookRegistrar
 from coordlib.api.streams.stream import AsyncStream, Stream
 from coordlib.api.transactions import enlisting
+from coordlib.api.transactions.calls.services import AsyncService, Service, service_for
 from coordlib.api.transactions.initiator import join_or_begin
 from coordlib.api.transactions.lifecycle import Lifecycle
 from coordlib.api.transactions.options import Options
-from coordlib.api.transactions.services import AsyncService, Service, service_for
 from coordlib.errors import UsageError
 from coordlib.operations.request import run
 from coordlib.operations.tasks import arun

@@ -26,7 +26,7 @@ from django.db.models.signals import pre_migrate
 
 from coordlib.api.base import Node
 from coordlib.api.transactions.auto_enlisting import AutoEnlisterFinder
-from coordlib.api.transactions.migrations import finish_abandoned
+from coordlib.api.transactions.recovery.migrations import finish_abandoned
 from coordlib.contrib.django import _cluster, _databases
 from coordlib.databases.django.resource import Django, attached_resources
 from coordlib.databases.listing import ListedBranch, list_branches

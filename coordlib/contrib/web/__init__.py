@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec
 from coordlib import AsyncCluster, Cluster
 from coordlib.api.context.declarations import expecting, independent_calls
 from coordlib.api.context.scope import leave_finished_transactions
-from coordlib.api.transactions.joining import AsyncCalleeTransaction, CalleeTransaction, join_gen
+from coordlib.api.transactions.callees.joining import AsyncCalleeTransaction, CalleeTransaction, join_gen
 from coordlib.contrib.web.callee import (
     abort_on_server_error,
     decode_wsgi_path,

@@ -13,7 +13,12 @@ from typing import Any, Final
 
 from coordlib import Cluster
 from coordlib.api.context.lookup import request_scope
-from coordlib.api.transactions.joining import AsyncCalleeTransaction, CalleeTransaction, join_gen, set_abort_advice
+from coordlib.api.transactions.callees.joining import (
+    AsyncCalleeTransaction,
+    CalleeTransaction,
+    join_gen,
+    set_abort_advice,
+)
 from coordlib.api.transactions.patching import install_patches
 from coordlib.contrib.web.headers import ENVIRON_KEY, HEADER, JOINED_PREFIX, VOTE_HEADER
 from coordlib.errors import AuthenticationError

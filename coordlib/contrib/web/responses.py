@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from coordlib.api.context.lookup import request_scope
 from coordlib.api.context.scope import Scope, changed_context, current_context
-from coordlib.api.transactions.joining import AsyncCalleeTransaction, CalleeTransaction
+from coordlib.api.transactions.callees.joining import AsyncCalleeTransaction, CalleeTransaction
 from coordlib.contrib.web.after_vote import AfterVote, ResponseBody
 from coordlib.contrib.web.callee import note_response
 from coordlib.contrib.web.headers import REJECTED_VOTE, VOTE_HEADER

@@ -753,7 +753,7 @@ def test_no_thread_of_coordlib_imports_a_module(environment: dict[str, str], iso
 FORKED = """
 import queue
 from tests.support.programs import service_of
-from coordlib.api.transactions import service_calls
+from coordlib.api.transactions.calls import service_calls
 service_calls.HOST_WAIT_SHARE = 0
 changes = queue.SimpleQueue()
 cluster.participant("who")(service_of(pid=os.getpid))

@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 import coordlib
-from coordlib.api.transactions import callee
+from coordlib.api.transactions.callees import callee
 from coordlib.errors import FlavourError, ServiceError, TransactionAborted
 from coordlib.txn.branches import BranchFailed
 from tests.support.programs import service_of, until

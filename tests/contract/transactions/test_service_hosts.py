@@ -15,8 +15,9 @@ from unittest.mock import Mock
 import pytest
 
 import coordlib
-from coordlib.api.transactions import hosted_service, hosting, service_calls
-from coordlib.api.transactions.hosting import Host
+from coordlib.api.transactions.callees import hosted_service, hosting
+from coordlib.api.transactions.callees.hosting import Host
+from coordlib.api.transactions.calls import service_calls
 from coordlib.errors import ServiceUnreachable, TransactionAborted, TransactionConflict
 from coordlib.node.actions import InboundCall
 from coordlib.operations.request import Pause

@@ -16,8 +16,8 @@ import pytest
 
 import coordlib
 from coordlib.api.base import ask_gen
+from coordlib.api.transactions.callees.hosting import Host
 from coordlib.api.transactions.coordinator import Coordinator
-from coordlib.api.transactions.hosting import Host
 from coordlib.errors import (
     ConfigError,
     FlavourError,
@@ -292,7 +292,7 @@ def test_invalid_ways_to_name_a_service_or_an_operation_are_refused(cluster: Any
 def test_a_transaction_can_commit_after_one_service_too_many_was_refused(
     cluster: coordlib.Cluster, shelf: Shelf, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coordlib.api.transactions.service_calls.SERVICES_MAX", 1)
+    monkeypatch.setattr("coordlib.api.transactions.calls.service_calls.SERVICES_MAX", 1)
     with cluster.transaction(timeout=300):
         cluster.service("shelf").take(2)
         with pytest.raises(UsageError, match="at most 1 services"):

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import coordlib
-from coordlib.api.transactions.sealing import read_vote
+from coordlib.api.transactions.calls.sealing import read_vote
 from coordlib.contrib.web import expecting, independent_calls
 from coordlib.errors import ServiceError, TransactionAborted
 from tests.support.services import call

@@ -16,8 +16,8 @@ from unittest.mock import patch
 import pytest
 
 import coordlib
+from coordlib.api.transactions.calls.service_directory import HostDirectory
 from coordlib.api.transactions.coordinator import Coordinator
-from coordlib.api.transactions.service_directory import HostDirectory
 from coordlib.contrib.web import expecting
 from coordlib.databases import SQLite
 from coordlib.errors import NoQuorum, ServiceError, ServiceUnreachable, TransactionAborted, UsageError
@@ -135,7 +135,7 @@ def test_any_other_error_that_keeps_a_call_from_being_sent_counts_too(cluster: c
 async def test_a_call_that_is_cancelled_while_it_waits_for_a_host_counts_as_unreachable(
     cluster: coordlib.AsyncCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coordlib.api.transactions.service_calls.HOST_WAIT_SHARE", 1)
+    monkeypatch.setattr("coordlib.api.transactions.calls.service_calls.HOST_WAIT_SHARE", 1)
     with pytest.raises(TransactionAborted, match=r"CancelledError.*expecting\(coordlib\.ServiceUnreachable\)"):
         async with cluster.transaction(timeout=60):
             with suppress(TimeoutError):

@@ -1017,7 +1017,7 @@ def test_a_commit_that_cannot_be_finished_in_the_background_does_not_keep_the_co
         if obstacle == "closed cluster":
             cluster.close()
         else:
-            monkeypatch.setattr("coordlib.api.transactions.agent.UNFINISHED_MAX", 0)
+            monkeypatch.setattr("coordlib.api.transactions.recovery.agent.UNFINISHED_MAX", 0)
         raise KeyboardInterrupt
 
     resource = register()

@@ -16,7 +16,7 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import coordlib
-from coordlib.api.transactions import hosting
+from coordlib.api.transactions.callees import hosting
 from coordlib.databases import AsyncSQLAlchemy, Django, SQLAlchemy
 from coordlib.databases.mariadb.branch import MariaDBBranch
 from coordlib.databases.postgresql import branch as postgresql_branch

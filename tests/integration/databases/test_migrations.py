@@ -60,10 +60,10 @@ pymysql.install_as_MySQLdb()
 INSTALLED_APPS = ["coordlib.contrib.django", "shop"]
 COORDLIB_HANDLE = "shop.cluster:cluster"
 COORDLIB_DATABASES = {"default": {"name": "orders", "is_durable": False}}
-import coordlib.api.transactions.migrations, coordlib.api.transactions.branch_wait
-coordlib.api.transactions.migrations.GRACE_MS = 0
+from coordlib.api.transactions.recovery import branch_wait, migrations as waiting
+waiting.GRACE_MS = 0
 """
-IMPATIENT = "coordlib.api.transactions.branch_wait.PATIENCE_MS = coordlib.api.transactions.branch_wait.MARGIN_MS = 500"
+IMPATIENT = "branch_wait.PATIENCE_MS = branch_wait.MARGIN_MS = 500"
 
 
 class Project:

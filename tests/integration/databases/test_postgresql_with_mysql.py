@@ -38,7 +38,7 @@ def test_recovery_commits_on_a_mysql_server_that_was_down_at_the_decision(
     cluster: coordlib.Cluster, resources: list[Any], postgres: Postgres, mysql: Maria, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("SEARCH_EVERY_MS", "SEARCH_AGAIN_MS"):
-        monkeypatch.setattr(f"coordlib.api.transactions.agent.{name}", 200)
+        monkeypatch.setattr(f"coordlib.api.transactions.recovery.agent.{name}", 200)
     decide = commit._decide_body
 
     def crash_and_decide(*arguments: Any) -> bytes:

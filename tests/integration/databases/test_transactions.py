@@ -28,8 +28,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import coordlib
-from coordlib.api.transactions.agent import RecoveryAgent
 from coordlib.api.transactions.coordinator import Coordinator
+from coordlib.api.transactions.recovery.agent import RecoveryAgent
 from coordlib.contrib.web import independent_calls
 from coordlib.databases.mariadb.resource import MariaDB
 from coordlib.databases.postgresql.psycopg_internals import PsycopgConnection

@@ -53,7 +53,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from coordlib.api.transactions import agent
+from coordlib.api.transactions.recovery import agent
 from coordlib.databases.mariadb.branch import MariaDBBranch
 from coordlib.databases.mariadb.resource import MariaDB
 from coordlib.databases.postgresql.resource import PostgreSQLBranch

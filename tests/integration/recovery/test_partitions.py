@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from coordlib.api.transactions import agent
+from coordlib.api.transactions.recovery import agent
 from coordlib.testing.databases import PostgreSQLServer
 from tests.support.crash_points.deployment import (
     EVERYWHERE,

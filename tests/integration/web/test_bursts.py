@@ -22,7 +22,8 @@ from starlette.concurrency import run_in_threadpool
 from starlette.responses import Response
 
 import coordlib
-from coordlib.api.transactions import admission, agent, stalls
+from coordlib.api.transactions import admission, stalls
+from coordlib.api.transactions.recovery import agent
 from coordlib.contrib.httpx import AsyncTransport
 from coordlib.contrib.web import ASGIMiddleware, independent_calls
 from coordlib.databases import SQLAlchemy

@@ -317,7 +317,7 @@ def test_a_callee_with_another_secret_is_named_as_the_reason_for_a_missing_vote(
 
 def test_a_callee_of_another_cluster_with_the_same_secret_votes_no(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its refusal is signed, so it is certain that nothing has committed."""
-    monkeypatch.setattr("coordlib.api.transactions.exports.cluster_tag", lambda uuid: cluster_tag(bytes(16)))
+    monkeypatch.setattr("coordlib.api.transactions.calls.exports.cluster_tag", lambda uuid: cluster_tag(bytes(16)))
     with pytest.raises(TransactionAborted, match="belongs to another cluster"), shop.transaction():
         status = shop.client().post("/stock/200").status_code
     assert (status, shop.requests) == (403, [])

@@ -196,7 +196,7 @@ MUTANTS = (
         ),
         [
             Edit(
-                "coordlib.api.transactions.exports:ExportedCall._take_vote",
+                "coordlib.api.transactions.calls.exports:ExportedCall._take_vote",
                 "work.note_veto(self.refusal)",
                 "_mutant_hit()",
             )

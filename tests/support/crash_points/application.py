@@ -27,7 +27,7 @@ from typing import Any, Final
 import psycopg
 
 import coordlib
-from coordlib.api.transactions import agent
+from coordlib.api.transactions.recovery import agent
 from coordlib.databases import PostgreSQL
 from coordlib.databases.postgresql.resource import PostgreSQLBranch
 from coordlib.node.network.links import Links

@@ -27,7 +27,7 @@ import pymysql
 
 import coordlib
 from coordlib.api.base import ask_gen
-from coordlib.api.transactions import agent
+from coordlib.api.transactions.recovery import agent
 from coordlib.config.model import Timing
 from coordlib.databases import PostgreSQL
 from coordlib.databases.mariadb import resource as mariadb

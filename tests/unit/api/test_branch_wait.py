@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coordlib.api.transactions.branch_wait import BranchWait
+from coordlib.api.transactions.recovery.branch_wait import BranchWait
 from coordlib.txn.branches import PreparedBranch
 from coordlib.txn.gtid import BranchName, join_gtid, node_tag, resource_tag
 from coordlib.txn.recovery import UNDECIDED, InDoubt

@@ -15,8 +15,8 @@ import pytest
 from pydantic import AliasChoices, BaseModel, Field, PositiveInt
 
 from coordlib.api.encoding.codec import decode_value, encode_value
-from coordlib.api.transactions.service_errors import error_for_caller, report_error
-from coordlib.api.transactions.signatures import Operation, digest_of
+from coordlib.api.transactions.calls.service_errors import error_for_caller, report_error
+from coordlib.api.transactions.calls.signatures import Operation, digest_of
 from coordlib.errors import UsageError, ValueUnreadable
 
 REQUIRED = object()

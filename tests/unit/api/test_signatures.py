@@ -9,7 +9,7 @@ import pydantic
 import pytest
 
 from coordlib import cbor
-from coordlib.api.transactions.signatures import Operation
+from coordlib.api.transactions.calls.signatures import Operation
 from coordlib.errors import UsageError
 
 

@@ -14,9 +14,9 @@ import pytest
 import coordlib
 from coordlib import cbor
 from coordlib.api.base import Node, ask_gen
-from coordlib.api.transactions.agent import FINISHING_THREADS, JOB_THREADS, RecoveryAgent
 from coordlib.api.transactions.coordinator import Coordinator
-from coordlib.api.transactions.forgetting import FORGET_BATCH_MAX
+from coordlib.api.transactions.recovery.agent import FINISHING_THREADS, JOB_THREADS, RecoveryAgent
+from coordlib.api.transactions.recovery.forgetting import FORGET_BATCH_MAX
 from coordlib.errors import NoQuorum, SessionExpired, StorageFailed
 from coordlib.machine.transaction_replies import TxStatus
 from coordlib.machine.transactions import Transactions
@@ -323,7 +323,7 @@ def test_background_work_is_limited(offline: OfflineNode, monkeypatch: pytest.Mo
 
     This is safe because a later search of the databases will find the transaction's prepared branches.
     """
-    monkeypatch.setattr("coordlib.api.transactions.agent.UNFINISHED_MAX", 3)
+    monkeypatch.setattr("coordlib.api.transactions.recovery.agent.UNFINISHED_MAX", 3)
     gtids = [join_gtid(number, 1, 0) for number in range(4)]
     for gtid in gtids:
         offline.agent.finish_later(Unfinished(gtid, True, ()))
@@ -349,8 +349,8 @@ def test_searches_do_not_skip_a_transaction_that_waits_for_a_dead_participant(lo
 
 
 def test_a_member_removes_the_listener_of_a_dead_callee_without_any_resource(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coordlib.api.transactions.agent.POLL_SECONDS", 0.01)
-    monkeypatch.setattr("coordlib.api.transactions.agent.SEARCH_EVERY_MS", 0)
+    monkeypatch.setattr("coordlib.api.transactions.recovery.agent.POLL_SECONDS", 0.01)
+    monkeypatch.setattr("coordlib.api.transactions.recovery.agent.SEARCH_EVERY_MS", 0)
     with coordlib.Cluster("shop", node="a", members={"a": "memory://a"}, transport="memory", secret=SECRET) as cluster:
         log, sessions = DecisionLog(cluster), (cluster._node.driver.view.session_id, DEAD_SESSION)
         alive, dead = (Listener(bqual(LISTENERS.name, 1), session).bqual for session in sessions)

@@ -17,7 +17,7 @@ from coordlib.api.encoding import versions
 from coordlib.api.encoding.codec import decode_value, encode_value
 from coordlib.api.encoding.unfit import Unfit
 from coordlib.api.encoding.value_types import TypedCodec
-from coordlib.api.transactions.signatures import Operation
+from coordlib.api.transactions.calls.signatures import Operation
 from coordlib.errors import UsageError
 
 

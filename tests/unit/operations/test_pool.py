@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from coordlib.api.transactions.agent import _log_failure
+from coordlib.api.transactions.recovery.agent import _log_failure
 from coordlib.errors import ClusterClosed, NoQuorum
 from coordlib.operations.pool import WorkerPool
 

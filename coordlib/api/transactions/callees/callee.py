@@ -42,15 +42,14 @@ from coordlib.api.locks.holds import enter_keeper
 from coordlib.api.on_commit.background_hooks import WaitingHooks
 from coordlib.api.on_commit.hook_runner import HookRunner
 from coordlib.api.routing import sender
+from coordlib.api.transactions.calls.read_checks import report_reads
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.locks import TransactionLocks
-from coordlib.api.transactions.read_checks import report_reads
 from coordlib.api.transactions.stalls import without_loop_gen
 from coordlib.errors import TransactionRefused, UsageError
 from coordlib.operations.aio import asyncio
 from coordlib.operations.request import OpGen
 from coordlib.system import triggers, uwsgi
-from coordlib.timeouts import timeout_note_of
 from coordlib.txn.aborts import quote_error
 from coordlib.txn.exports import LISTENERS, Listener
 from coordlib.txn.gtid import text_of
@@ -58,6 +57,7 @@ from coordlib.txn.participants import abandon_branches, next_flush
 from coordlib.txn.service import ServiceReply, Status
 from coordlib.txn.service_branches import ServiceBranches
 from coordlib.txn.service_record import ServiceBranch
+from coordlib.txn.timeouts import timeout_note_of
 
 __all__ = ["HttpCallee", "ServiceCallee", "log_late_call"]
 

@@ -22,8 +22,8 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from coordlib.api.base import Node
-from coordlib.api.transactions.agent import RecoveryAgent
-from coordlib.api.transactions.branch_wait import BranchWait
+from coordlib.api.transactions.recovery.agent import RecoveryAgent
+from coordlib.api.transactions.recovery.branch_wait import BranchWait
 from coordlib.databases.listing import ListedBranch
 from coordlib.errors import CoordError, WaitTimeout
 from coordlib.system import monotonic_ms

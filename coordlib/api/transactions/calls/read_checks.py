@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from coordlib.api.context.scope import Scope, current_context
-from coordlib.api.transactions.sealing import SealingKeys
+from coordlib.api.transactions.calls.sealing import SealingKeys
 from coordlib.machine.commands import Part
 from coordlib.txn.remote_participant import RemoteParticipant
 from coordlib.txn.stale_reads import Fingerprints, is_fingerprint

@@ -20,11 +20,11 @@ from coordlib.api.activities import ANY_WORK, Activity, ActivityKind
 from coordlib.api.base import Node
 from coordlib.api.context.lookup import check_for_escape, current_scope
 from coordlib.api.context.scope import Scope, current_context
+from coordlib.api.transactions.calls.read_checks import ReadCheck
+from coordlib.api.transactions.calls.service_directory import HostDirectory
+from coordlib.api.transactions.calls.service_errors import error_for_caller
+from coordlib.api.transactions.calls.signatures import Operation, digest_of
 from coordlib.api.transactions.coordinator import Coordinator
-from coordlib.api.transactions.read_checks import ReadCheck
-from coordlib.api.transactions.service_directory import HostDirectory
-from coordlib.api.transactions.service_errors import error_for_caller
-from coordlib.api.transactions.signatures import Operation, digest_of
 from coordlib.errors import (
     CallLost,
     CallTimeout,

@@ -2,8 +2,8 @@
 How long a schema migration waits for a prepared branch.
 
 A prepared branch keeps its database locks until it is committed or rolled back, and those locks can block a migration.
-If the initiator has died, then recovery finishes the branch in the background. `api.transactions.migrations` waits for
-that, and uses a `BranchWait` to decide when to stop waiting for a branch that is still prepared:
+If the initiator has died, then recovery finishes the branch in the background. `migrations` waits for that, and
+uses a `BranchWait` to decide when to stop waiting for a branch that is still prepared:
 
 * The branch is *live*: its initiator is still working on the transaction, and will finish the branch itself. The
   migration can begin. The cluster takes a dead initiator for alive until its session expires, so this is only certain

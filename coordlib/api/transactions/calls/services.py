@@ -3,7 +3,7 @@ The proxies through which an application calls a service.
 
 ::
 
-    inventory = cluster.service("inventory")  # hosted by another application, see `hosting`
+    inventory = cluster.service("inventory")  # hosted by another application, see `callees.hosting`
     with cluster.transaction():
         inventory.reserve("sku-1", 1)  # joins the transaction, whose calls all go to the same host
 
@@ -21,8 +21,8 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar, overload
 
 from coordlib.api.base import Node
 from coordlib.api.context.scope import Scope
-from coordlib.api.transactions.service_calls import ServiceCaller
-from coordlib.api.transactions.signatures import Operation
+from coordlib.api.transactions.calls.service_calls import ServiceCaller
+from coordlib.api.transactions.calls.signatures import Operation
 from coordlib.config.model import plain_name
 from coordlib.errors import FlavourError, UsageError
 

@@ -23,7 +23,7 @@ from coordlib.api.encoding.codec import decode_value, encode_value
 from coordlib.api.encoding.marks import Marks, read_marks
 from coordlib.api.encoding.renames import find_rename
 from coordlib.api.encoding.unfit import Unfit
-from coordlib.api.transactions.service_errors import declared_by
+from coordlib.api.transactions.calls.service_errors import declared_by
 from coordlib.cbor import Encoded
 from coordlib.errors import RemoteProtocolError, UsageError, ValueUnreadable
 

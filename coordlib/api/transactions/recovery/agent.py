@@ -25,10 +25,10 @@ from functools import partial
 from typing import Any, Final
 
 from coordlib.api.base import Node
-from coordlib.api.transactions.forgetting import ForgetQueue
-from coordlib.api.transactions.gtids import GtidSource
-from coordlib.api.transactions.search_state import SearchState
-from coordlib.api.transactions.shared_names import explain_shared_name, publish_shared_name_gen
+from coordlib.api.transactions.recovery.forgetting import ForgetQueue
+from coordlib.api.transactions.recovery.gtids import GtidSource
+from coordlib.api.transactions.recovery.search_state import SearchState
+from coordlib.api.transactions.recovery.shared_names import explain_shared_name, publish_shared_name_gen
 from coordlib.errors import (
     ClusterClosed,
     CoordError,

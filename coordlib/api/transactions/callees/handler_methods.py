@@ -12,7 +12,7 @@ import inspect
 from functools import partial, partialmethod, singledispatchmethod
 from typing import Any, Final
 
-from coordlib.api.transactions.signatures import Operation
+from coordlib.api.transactions.calls.signatures import Operation
 from coordlib.errors import (
     FlavourError,
     UsageError,

@@ -18,11 +18,11 @@ from functools import partial
 from typing import Any, Final
 
 from coordlib.api.base import Node
-from coordlib.api.transactions.callee import ServiceCallee, log_late_call
+from coordlib.api.transactions.callees.callee import ServiceCallee, log_late_call
+from coordlib.api.transactions.calls.service_errors import report_error
+from coordlib.api.transactions.calls.signatures import Operation
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.lifecycle import Lifecycle
-from coordlib.api.transactions.service_errors import report_error
-from coordlib.api.transactions.signatures import Operation
 from coordlib.api.transactions.transaction import Transaction
 from coordlib.errors import UsageError
 from coordlib.operations.pool import WorkerPool

@@ -1,5 +1,5 @@
 """
-The keys for the header and the vote that carry a transaction over HTTP. Both `exports` and `joining` use them.
+The keys for the header and the vote that carry a transaction over HTTP. `exports` and `callees.joining` use them.
 
 Headers and votes are *sealed*, which means signed with a key derived from the cluster's secret, but not encrypted.
 """

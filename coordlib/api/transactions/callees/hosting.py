@@ -35,10 +35,10 @@ from typing import Any, Final, cast
 
 from coordlib.api.activities import Activities, Activity, ActivityKind
 from coordlib.api.base import Node, ask_gen
+from coordlib.api.transactions.callees.handler_methods import operations_of
+from coordlib.api.transactions.callees.hosted_service import HostedService
+from coordlib.api.transactions.calls.service_errors import report_error
 from coordlib.api.transactions.coordinator import Coordinator
-from coordlib.api.transactions.handler_methods import operations_of
-from coordlib.api.transactions.hosted_service import HostedService
-from coordlib.api.transactions.service_errors import report_error
 from coordlib.errors import (
     ConfigError,
     CoordError,

@@ -1,5 +1,5 @@
 """
-Joining another application's transaction to serve one request. The caller's side is in `exports`.
+Joining another application's transaction to serve one request. The caller's side is in `calls.exports`.
 
 The caller's request has a *header* that names the transaction. This process, the callee, responds with its vote. Both
 are *sealed*: encoded and signed.
@@ -23,15 +23,15 @@ from coordlib.api.activities import ActivityKind
 from coordlib.api.base import Node
 from coordlib.api.context.ranks import rank_callee
 from coordlib.api.transactions.admission import NO_SLOT
-from coordlib.api.transactions.callee import HttpCallee, log_late_call
+from coordlib.api.transactions.callees.callee import HttpCallee, log_late_call
+from coordlib.api.transactions.callees.hosting import Host
+from coordlib.api.transactions.calls.exports import ExportedCall, take_vote
+from coordlib.api.transactions.calls.read_checks import ReadCheck
+from coordlib.api.transactions.calls.sealing import SealingKeys, read_vote
+from coordlib.api.transactions.calls.service_calls import new_execution
 from coordlib.api.transactions.coordinator import Coordinator
-from coordlib.api.transactions.exports import ExportedCall, take_vote
-from coordlib.api.transactions.hosting import Host
 from coordlib.api.transactions.lifecycle import Lifecycle
 from coordlib.api.transactions.patching import install_patches
-from coordlib.api.transactions.read_checks import ReadCheck
-from coordlib.api.transactions.sealing import SealingKeys, read_vote
-from coordlib.api.transactions.service_calls import new_execution
 from coordlib.api.transactions.transaction import AsyncTransaction, Transaction, _TransactionBase
 from coordlib.errors import (
     AbortReason,

@@ -2,7 +2,7 @@
 Exporting a transaction with a request, so that the work of the request commits or rolls back with that transaction.
 
 The adapters in `coordlib.contrib` do the following for each request. This module is the caller on the left, and
-`joining` is the callee on the right::
+`callees.joining` is the callee on the right::
 
     with cluster.export_transaction("Reserve") as call:          tx = cluster.join_transaction(header, "Reserve")
         response = send(request, call.header)                    with tx:
@@ -26,11 +26,11 @@ from typing import Final, Self
 
 from coordlib.api.context.ranks import rank_of_call
 from coordlib.api.context.scope import Scope, current_context
+from coordlib.api.transactions.calls.read_checks import ReadCheck
+from coordlib.api.transactions.calls.sealing import SealingKeys, read_vote
+from coordlib.api.transactions.calls.service_calls import new_execution, note_unsent_call
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.locks import holds_lock
-from coordlib.api.transactions.read_checks import ReadCheck
-from coordlib.api.transactions.sealing import SealingKeys, read_vote
-from coordlib.api.transactions.service_calls import new_execution, note_unsent_call
 from coordlib.errors import (
     CoordError,
     ServiceError,
