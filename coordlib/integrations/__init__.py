@@ -1,15 +1,23 @@
 """
 The code that adapts coordlib to web frameworks, application servers and task queues without the application's help.
 
-This package is private, and has one module or folder for each library. It differs from its neighbours as follows:
+This package is private. It has one folder for each feature, and in it one module for each library:
+
+* `lock_rule` lets a lock protect the rows that an ORM reads and writes.
+* `deferral` holds back tasks and mail until their transaction has committed.
+* `failures` notices the exceptions that a web framework turns into responses.
+* `decorators` recognises the routes, tasks and uploads that coordlib's decorators must treat specially.
+* `servers` lets a web server or a worker finish its transactions before it stops.
+* `threads` follows a transaction onto the threads of AnyIO and asgiref.
+
+The package differs from its neighbours as follows:
 
 * `coordlib.contrib` has the adapters that an application imports and sets up itself, such as the middlewares. An
   application never imports this package.
 * `coordlib.patches` is the mechanism for replacing another library's function. This package uses it, and says which
   functions are replaced, and with what.
 * `coordlib.frameworks` is the interface through which the core calls a framework. This package sits above the core.
-
-The ORMs are in `coordlib.databases`. `views`, `queues` and `callees` hold what several libraries share.
+* `coordlib.databases` makes the ORMs take part in transactions. Here, `orms` only says when that support is set up.
 
 `coordlib.api` never imports this package. It only fires *triggers* at certain moments, and `TABLE` says what to set up
 then. The triggers are:
@@ -25,14 +33,9 @@ then. The triggers are:
 * `SERVING_CALL`, when it does serve such a call.
 
 Importing a module of this package only declares its patches. They are installed later, through `TABLE`, by
-`callees` or by `coordlib.defer_until_commit`. The modules are nevertheless *preloaded*, which means imported while the
-application starts. If they were imported at the first transaction, a deployment might have replaced the files by then,
-and the process would mix two versions of coordlib.
-
-A worker waits for the outcomes of its votes before it exits, because its hooks exist only in memory. It does not keep
-each request open until the outcome, which would deadlock in-process test clients and miss hosted services. It does not
-block SIGTERM, because a signal mask applies to one thread and is inherited by child processes. Nor does uvicorn's
-shutdown close the cluster object, which a program that embeds uvicorn may still need.
+`deferral.callees` or by `coordlib.defer_until_commit`. The modules are nevertheless *preloaded*, which means imported
+while the application starts. If they were imported at the first transaction, a deployment might have replaced the files
+by then, and the process would mix two versions of coordlib.
 """
 
 from __future__ import annotations
@@ -47,8 +50,8 @@ from typing import TYPE_CHECKING, Final
 
 from coordlib.errors import ConfigError
 from coordlib.frameworks import iterator_attributes, task_detectors, upload_finders
-from coordlib.integrations.arguments import ITERATOR_ATTRIBUTES, find_uploads
-from coordlib.integrations.tasks import is_task
+from coordlib.integrations.decorators.arguments import ITERATOR_ATTRIBUTES, find_uploads
+from coordlib.integrations.decorators.tasks import is_task
 from coordlib.system.triggers import (
     CALLBACK,
     CREATION,
@@ -64,23 +67,27 @@ from coordlib.system.triggers import (
 
 if TYPE_CHECKING:
     # These modules are imported by name. Listing them lets a bundler such as PyInstaller find them.
-    from coordlib.integrations import (  # noqa: F401
-        callees,
-        dramatiq,
-        flask,
-        huey,
-        hypercorn,
-        lock_rule,
-        orms,
-        routes,
-        rq,
-        thread_jobs,
-        uvicorn,
-    )
-    from coordlib.integrations.celery import deferral, replacement, shutdown  # noqa: F401
-    from coordlib.integrations.django import mail, views  # noqa: F401
-    from coordlib.integrations.lock_rule import requests  # noqa: F401
-    from coordlib.integrations.starlette import background, dependencies, errors, threads  # noqa: F401
+    import coordlib.integrations.decorators.routes
+    import coordlib.integrations.deferral.callees
+    import coordlib.integrations.deferral.celery
+    import coordlib.integrations.deferral.celery_replacement
+    import coordlib.integrations.deferral.django_mail
+    import coordlib.integrations.deferral.dramatiq
+    import coordlib.integrations.deferral.huey
+    import coordlib.integrations.deferral.rq
+    import coordlib.integrations.deferral.starlette
+    import coordlib.integrations.failures.django
+    import coordlib.integrations.failures.flask
+    import coordlib.integrations.failures.starlette
+    import coordlib.integrations.lock_rule.fastapi
+    import coordlib.integrations.lock_rule.requests
+    import coordlib.integrations.orms
+    import coordlib.integrations.servers.celery
+    import coordlib.integrations.servers.hypercorn
+    import coordlib.integrations.servers.uvicorn
+    import coordlib.integrations.threads.asgiref
+    import coordlib.integrations.threads.jobs
+    import coordlib.integrations.threads.starlette  # noqa: F401
 
 __all__ = ["ADAPTERS", "MODULES", "register"]
 
@@ -98,45 +105,45 @@ TABLE: Final = (
     (LOCK, "huey.consumer", "lock_rule.requests:HUEY.install"),
     (LOCK, "django.db", "lock_rule:warn_of_django"),
     (LOCK, "sqlalchemy", "lock_rule:warn_of_sqlalchemy"),
-    *((trigger, "django.db", "starlette.dependencies:cover_views") for trigger in (CREATION, START, LOCK)),
-    *((trigger, "sqlalchemy", "starlette.dependencies:cover_views") for trigger in (CREATION, START, LOCK)),
-    (SEQUENTIAL_MAP, "coordlib", "starlette.dependencies:cover_views"),
-    (DECORATION, "fastapi", "routes:FASTAPI_ROUTES.install"),
-    (DECORATION, "flask", "routes:watch_flask"),
-    (DECORATION, "starlette.routing", "routes:watch_starlette"),
+    *((trigger, "django.db", "lock_rule.fastapi:cover_views") for trigger in (CREATION, START, LOCK)),
+    *((trigger, "sqlalchemy", "lock_rule.fastapi:cover_views") for trigger in (CREATION, START, LOCK)),
+    (SEQUENTIAL_MAP, "coordlib", "lock_rule.fastapi:cover_views"),
+    (DECORATION, "fastapi", "decorators.routes:FASTAPI_ROUTES.install"),
+    (DECORATION, "flask", "decorators.routes:watch_flask"),
+    (DECORATION, "starlette.routing", "decorators.routes:watch_starlette"),
     (CALLBACK, "django.db", "orms:watch_django_callbacks"),
-    (TRANSACTION, "anyio", "thread_jobs:ANYIO.install"),
-    (TRANSACTION, "asgiref.sync", "django:check_asgiref"),
-    (TRANSACTION, "asgiref.sync", "thread_jobs:ASGIREF.install"),
-    (TRANSACTION, "celery.app.task", "celery.replacement:REPLACEMENT.install"),
-    (TRANSACTION, "django.core.handlers", "django.views:HANDLERS.install"),
+    (TRANSACTION, "anyio", "threads.jobs:ANYIO.install"),
+    (TRANSACTION, "asgiref.sync", "threads.asgiref:check_asgiref"),
+    (TRANSACTION, "asgiref.sync", "threads.jobs:ASGIREF.install"),
+    (TRANSACTION, "celery.app.task", "deferral.celery_replacement:REPLACEMENT.install"),
+    (TRANSACTION, "django.core.handlers", "failures.django:HANDLERS.install"),
     (TRANSACTION, "django.db", "orms:guard_django"),
-    (TRANSACTION, "flask", "flask:VIEWS.install"),
+    (TRANSACTION, "flask", "failures.flask:VIEWS.install"),
     # This names a submodule of Django Ninja, because a build tool also has a package called "ninja".
-    (TRANSACTION, "ninja.errors", "django.views:NINJA.install"),
-    (TRANSACTION, "rest_framework.views", "django.views:REST_FRAMEWORK.install"),
+    (TRANSACTION, "ninja.errors", "failures.django:NINJA.install"),
+    (TRANSACTION, "rest_framework.views", "failures.django:REST_FRAMEWORK.install"),
     (TRANSACTION, "sqlalchemy", "orms:guard_sqlalchemy"),
-    (TRANSACTION, "starlette.background", "starlette.background:TASKS.install"),
-    (TRANSACTION, "starlette.middleware", "starlette.errors:install"),
-    (TRANSACTION, "uvicorn.protocols.http.h11_impl", "uvicorn:H11.install"),
-    (TRANSACTION, "uvicorn.protocols.http.httptools_impl", "uvicorn:HTTPTOOLS.install"),
-    (TRANSACTION, "uvicorn.protocols.http.zttp_h2_impl", "uvicorn:ZTTP_H2.install"),
-    (TRANSACTION, "uvicorn.protocols.http.zttp_impl", "uvicorn:ZTTP.install"),
+    (TRANSACTION, "starlette.background", "deferral.starlette:TASKS.install"),
+    (TRANSACTION, "starlette.middleware", "failures.starlette:install"),
+    (TRANSACTION, "uvicorn.protocols.http.h11_impl", "servers.uvicorn:H11.install"),
+    (TRANSACTION, "uvicorn.protocols.http.httptools_impl", "servers.uvicorn:HTTPTOOLS.install"),
+    (TRANSACTION, "uvicorn.protocols.http.zttp_h2_impl", "servers.uvicorn:ZTTP_H2.install"),
+    (TRANSACTION, "uvicorn.protocols.http.zttp_impl", "servers.uvicorn:ZTTP.install"),
     (VIEW_BATCH, "django.db", "orms:guard_configured_django"),
-    (START, "celery.signals", "celery.shutdown:watch_worker"),
-    (MAY_BE_CALLEE, "hypercorn", "hypercorn:delay_termination"),
-    (MAY_BE_CALLEE, "starlette", "starlette.threads:THREADS.install"),
-    (MAY_BE_CALLEE, "uvicorn", "uvicorn:SHUTDOWN.install"),
+    (START, "celery.signals", "servers.celery:watch_worker"),
+    (MAY_BE_CALLEE, "hypercorn", "servers.hypercorn:delay_termination"),
+    (MAY_BE_CALLEE, "starlette", "threads.starlette:THREADS.install"),
+    (MAY_BE_CALLEE, "uvicorn", "servers.uvicorn:SHUTDOWN.install"),
     # This names a submodule of Zope's package, because an application may have its own module called "transaction".
-    (SERVING_CALL, "transaction.interfaces", "queues:warn_of_commit_hooks"),
+    (SERVING_CALL, "transaction.interfaces", "deferral.queues:warn_of_commit_hooks"),
 )
 
 ADAPTERS: Final = {
-    "celery": "celery.deferral",
-    "rq": "rq",
-    "dramatiq": "dramatiq",
-    "huey": "huey",
-    "django-mail": "django.mail",
+    "celery": "deferral.celery",
+    "rq": "deferral.rq",
+    "dramatiq": "deferral.dramatiq",
+    "huey": "deferral.huey",
+    "django-mail": "deferral.django_mail",
 }
 """For each library, the module in this package whose patches, called `DEFERRAL`, hold back its tasks or mail."""
 
@@ -153,8 +160,8 @@ _ADAPTERS: Final = (
     ("databases.postgresql.psycopg2", ["psycopg2"]),
     ("databases.postgresql.resource", ["psycopg"]),
     ("databases.sqlalchemy.unregistered", ["sqlalchemy"]),
-    ("integrations.callees", ["coordlib.api.cluster.base"]),  # a command without a `Cluster` serves no calls
-    ("integrations.starlette.sessions", ["starlette", "sqlalchemy.orm"]),
+    ("integrations.deferral.callees", ["coordlib.api.cluster.base"]),  # only a `Cluster` can serve calls
+    ("integrations.deferral.starlette_sessions", ["starlette", "sqlalchemy.orm"]),
 )
 
 
@@ -166,9 +173,10 @@ def register() -> None:
     for trigger, library, function in TABLE:
         trigger.add(library, partial(_call, library, function))
     for library, module in MODULES.items():
-        SERVING_CALL.add(module, partial(_call, library, "callees:defer_in_callees", library, ADAPTERS[library]))
-        MAY_BE_CALLEE.add(module, partial(_preload, f"integrations.{ADAPTERS[library]}", [module]))
-    SERVING_CALL.add("coordlib", partial(_call, "coordlib", "callees:note_first_call"))
+        adapter = ADAPTERS[library]
+        SERVING_CALL.add(module, partial(_call, library, "deferral.callees:defer_in_callees", library, adapter))
+        MAY_BE_CALLEE.add(module, partial(_preload, f"integrations.{adapter}", [module]))
+    SERVING_CALL.add("coordlib", partial(_call, "coordlib", "deferral.callees:note_first_call"))
     # Preload `_ADAPTERS` before the modules of `TABLE`. An ORM's adapter imports more of that ORM, possibly including a
     # module that a row of `TABLE` is waiting for.
     for our_module, libraries in _ADAPTERS:

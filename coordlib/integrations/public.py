@@ -12,7 +12,8 @@ from coordlib import patches
 from coordlib.api.context.independence import IndependentBlock
 from coordlib.errors import ConfigError, UsageError
 from coordlib.frameworks import independent_aliases
-from coordlib.integrations import ADAPTERS, queues
+from coordlib.integrations import ADAPTERS
+from coordlib.integrations.deferral import queues
 from coordlib.patches.thread_pools import independent_executors
 from coordlib.system import fork
 

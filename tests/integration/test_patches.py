@@ -67,7 +67,7 @@ def test_importing_any_module_of_coordlib_patches_nothing() -> None:
                     import_module(module.name)
                 except ImportError:
                     assert module.name.startswith(("coordlib.contrib.", "coordlib.node.etcd_log.")), module.name
-        assert "coordlib.integrations.celery.deferral" in sys.modules
+        assert "coordlib.integrations.deferral.celery" in sys.modules
         assert not (found := replaced(before)), found
         assert not patch._installed
     """)

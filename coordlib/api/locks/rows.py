@@ -12,7 +12,7 @@ of coordlib's transactions are not watched, because that transaction keeps its l
 
 Keeping the lock until the commit instead would stall a server whose threads all wait for that lock, because the holder
 needs one of them in order to commit. That would show only under load, whereas a refusal shows at the first request.
-The exception is a lock that outlasts a web response. See `coordlib.integrations.starlette.dependencies`.
+The exception is a lock that outlasts a web response. See `coordlib.integrations.lock_rule.fastapi`.
 
 The guide to locks lists the main limits of the rule. These are the finer points:
 

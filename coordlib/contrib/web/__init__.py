@@ -45,8 +45,8 @@ from coordlib.contrib.web.paths import JoinablePaths
 from coordlib.contrib.web.responses import HeldASGIResponse, HeldWSGIResponse, Message, MiddlewareResponse, Send
 from coordlib.databases.row_locks import LockingBlock
 from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted
+from coordlib.integrations.failures.reporting import HOOK_NAMES_KEY
 from coordlib.integrations.observers import join_observers
-from coordlib.integrations.views import HOOK_NAMES_KEY
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.pool import start_thread
 from coordlib.system import fork
@@ -312,7 +312,7 @@ class ASGIMiddleware:
         if "starlette" not in sys.modules:
             return nullcontext()
         with fork.importing:
-            from coordlib.integrations.starlette import threads
+            from coordlib.integrations.threads import starlette as threads
 
         return threads.serving(scope, lambda: response.has_ended)
 
@@ -396,7 +396,7 @@ class WSGIMiddleware:
             transaction = join_request(self._cluster, environ, refusal)
         except (AuthenticationError, TransactionAborted) as error:
             return MiddlewareResponse.refusal(error).start(start_response)
-        environ[HOOK_NAMES_KEY] = self._flask_g  # for `coordlib.integrations.flask`
+        environ[HOOK_NAMES_KEY] = self._flask_g  # for `coordlib.integrations.failures.flask`
         response = HeldWSGIResponse()
         try:
             with transaction:

@@ -1,7 +1,12 @@
 """
 Reporting what an ORM does to `coordlib.api.locks.rows`, which explains the rule that locks protect rows.
 
-These functions are called as soon as a cluster object is created or started, because a transaction can take its
+* `django` watches Django's connections. `connections` and `sessions` watch SQLAlchemy's, and `refreshing` makes its
+  queries return what the database has.
+* `requests` notices when a thread begins another request or task.
+* `fastapi` makes the lock of a FastAPI dependency cover its view.
+
+The functions below are called as soon as a cluster object is created or started, because a transaction can take its
 snapshot before the process takes its first lock. They are called again at each lock, in case the ORM was imported
 later. Each imports its adapter only if the ORM's version is supported, and never fails.
 """

@@ -351,7 +351,7 @@ def test_a_task_with_its_own_apply_async_is_deferred_with_one_warning(
 
     original = celery.Task.apply_async
     monkeypatch.setattr(celery.Task, "apply_async", traced)  # as Sentry does
-    monkeypatch.setattr("coordlib.integrations.queues._early_steps", set())
+    monkeypatch.setattr("coordlib.integrations.deferral.queues._early_steps", set())
     plain = q.celery.task(name="plain", shared=False)(echo)
     task = q.celery.task(name="invoice", base=WithTenant, shared=False)(echo)
     with cluster.transaction(timeout=60):
@@ -372,7 +372,7 @@ def test_a_dramatiq_middleware_that_may_take_a_lock_causes_a_warning(
         def before_enqueue(self, broker: object, message: Any, delay: object) -> None:
             q.redis.setnx("queued", message.message_id)
 
-    monkeypatch.setattr("coordlib.integrations.queues._early_steps", set())
+    monkeypatch.setattr("coordlib.integrations.deferral.queues._early_steps", set())
     q.dramatiq.add_middleware(Unique())
     with aborting(cluster):
         q.dramatiq_echo.send(1)
@@ -512,7 +512,7 @@ def test_only_a_callee_defers_by_default(cluster: Cluster, q: Queues, monkeypatc
     def lengths() -> list[int]:
         return [q.redis.llen("celery"), len(q.rq), q.redis.llen("dramatiq:default"), len(q.huey)]
 
-    monkeypatch.setattr("coordlib.integrations.queues._deferred_in_initiators", set())
+    monkeypatch.setattr("coordlib.integrations.deferral.queues._deferred_in_initiators", set())
     with aborting(cluster):
         call(cluster, send_all)
     with cluster.transaction(timeout=60):
@@ -565,7 +565,7 @@ def test_a_hosted_service_defers_what_it_has_imported_or_is_refused_the_send(fit
 def test_an_unknown_or_missing_library_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(UsageError, match="'django-mail'; got 'mail'"):
         coordlib.defer_until_commit("mail")  # type: ignore[arg-type]
-    monkeypatch.delitem(sys.modules, "coordlib.integrations.rq", raising=False)
+    monkeypatch.delitem(sys.modules, "coordlib.integrations.deferral.rq", raising=False)
     monkeypatch.setitem(sys.modules, "rq", None)
     with pytest.raises(coordlib.ConfigError, match="cannot defer 'rq'"):
         coordlib.defer_until_commit("rq")

@@ -22,7 +22,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from coordlib import Cluster, UsageError
-from coordlib.integrations.starlette import dependencies
+from coordlib.integrations.lock_rule import fastapi as dependencies
 from tests.support.clusters import client_of
 from tests.support.databases import Postgres
 

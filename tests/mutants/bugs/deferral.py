@@ -14,7 +14,7 @@ MUTANTS = (
         integration_test(_QUEUES, "test_delayed_tasks_keep_their_delay"),
         [
             Edit(
-                "coordlib.integrations.celery.deferral:_wrap_publish",
+                "coordlib.integrations.deferral.celery:_wrap_publish",
                 "not is_deferring()",
                 "not is_deferring() or _mutant_hit()",
             )
@@ -24,19 +24,25 @@ MUTANTS = (
         "rq-job-is-lost-after-the-commit",
         "a held RQ job is never sent to Redis",
         integration_test(_QUEUES, "test_an_rq_job_can_be_read_and_changed_before_the_commit"),
-        [Edit("coordlib.integrations.rq:_HeldJob.publish", "self._send(self._saved)", "_mutant_hit()")],
+        [Edit("coordlib.integrations.deferral.rq:_HeldJob.publish", "self._send(self._saved)", "_mutant_hit()")],
     ),
     Mutant(
         "waiting-for-a-huey-result-is-not-refused",
         "a transaction can block on the result of a huey task that it is holding back",
         integration_test(_QUEUES, "test_waiting_for_a_result_is_refused_and_an_abort_leaves_nothing_in_the_broker"),
-        [Edit("coordlib.integrations.huey:_wrap_get", "if blocking:", "if blocking and not _mutant_hit():")],
+        [Edit("coordlib.integrations.deferral.huey:_wrap_get", "if blocking:", "if blocking and not _mutant_hit():")],
     ),
     Mutant(
         "waiting-for-a-dramatiq-pipeline-is-not-refused",
         "only the first message of a Dramatiq pipeline counts as deferred, so a transaction can block on the last",
         integration_test(_QUEUES, "test_waiting_for_a_result_is_refused_and_an_abort_leaves_nothing_in_the_broker"),
-        [Edit("coordlib.integrations.dramatiq:_wrap_enqueue", "_following_ids(message.options)", "_mutant_hit(())")],
+        [
+            Edit(
+                "coordlib.integrations.deferral.dramatiq:_wrap_enqueue",
+                "_following_ids(message.options)",
+                "_mutant_hit(())",
+            )
+        ],
     ),
     Mutant(
         "mail-is-sent-despite-an-abort",
@@ -44,7 +50,13 @@ MUTANTS = (
         integration_test(
             "effects/test_mail.py", "test_an_abort_drops_mail_except_for_error_reports_and_independent_mail"
         ),
-        [Edit("coordlib.integrations.django.mail:_saves_to_database", " in DATABASE_BACKENDS", " and _mutant_hit()")],
+        [
+            Edit(
+                "coordlib.integrations.deferral.django_mail:_saves_to_database",
+                " in DATABASE_BACKENDS",
+                " and _mutant_hit()",
+            )
+        ],
     ),
     Mutant(
         "background-task-runs-after-an-abort",
@@ -52,7 +64,7 @@ MUTANTS = (
         integration_test(_BACKGROUND_TASKS, "test_a_retry_or_a_savepoint_drops_the_tasks_that_it_has_added"),
         [
             Edit(
-                "coordlib.integrations.starlette.background:_run_if_committed",
+                "coordlib.integrations.deferral.starlette:_run_if_committed",
                 "await asyncio.wrap_future(outcome.is_committed)",
                 "await asyncio.wrap_future(outcome.is_committed) or _mutant_hit()",
             )

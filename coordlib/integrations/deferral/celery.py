@@ -35,8 +35,8 @@ from kombu.serialization import registry
 from coordlib.api.context.independence import IndependentBlock
 from coordlib.api.on_commit.deferral import check_not_deferred, defer, is_deferring
 from coordlib.errors import UsageError
-from coordlib.integrations.celery.replacement import CELERY
-from coordlib.integrations.queues import (
+from coordlib.integrations.deferral.celery_replacement import CELERY
+from coordlib.integrations.deferral.queues import (
     check_poll,
     is_in_eager_task,
     refuse_waits_for,

@@ -2,7 +2,7 @@
 The patches of Flask, which solve two problems.
 
 * Flask turns the exception of a view into a response, so a transaction around the request would not notice the failure.
-  We report the exception to the transaction first. See `coordlib.integrations.views`.
+  We report the exception to the transaction first. See `coordlib.integrations.failures`.
 * A joined request finishes before its transaction does. Its `on_commit` and `on_abort` hooks therefore run when
   `current_app` and `g` no longer work. We give each hook a new application context. Its `g` has the values that the
   application has *declared*, by listing their names in the `flask_g` argument of `WSGIMiddleware`.
@@ -21,7 +21,7 @@ from flask import Flask, g, has_app_context, request
 
 from coordlib.api.context.lookup import request_scope
 from coordlib.frameworks import HookContext
-from coordlib.integrations.views import HOOK_NAMES_KEY, report_failure
+from coordlib.integrations.failures.reporting import HOOK_NAMES_KEY, report_failure
 from coordlib.patches import Function, Library, PatchSet, When
 
 __all__ = ["VIEWS"]

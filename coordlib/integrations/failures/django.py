@@ -2,7 +2,7 @@
 Reporting to the current transaction the exceptions that Django, REST framework and Ninja turn into responses.
 
 Otherwise the transaction would see only the response, and could commit a half-finished request. See
-`coordlib.integrations.views`.
+`coordlib.integrations.failures`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from coordlib.api.context.lookup import request_scope
 from coordlib.databases.django.catalogue import DJANGO
-from coordlib.integrations.views import report_failure
+from coordlib.integrations.failures.reporting import report_failure
 from coordlib.patches import Function, Library, PatchSet, When
 from coordlib.system import triggers
 

@@ -28,7 +28,7 @@ from coordlib.api.context.independence import IndependentBlock
 from coordlib.api.on_commit.deferral import defer, is_deferring
 from coordlib.api.on_commit.outages import is_outage
 from coordlib.databases.django.catalogue import DJANGO
-from coordlib.integrations.queues import scope_deferring
+from coordlib.integrations.deferral.queues import scope_deferring
 from coordlib.patches import Function, PatchSet, When
 
 __all__ = ["DEFERRAL"]

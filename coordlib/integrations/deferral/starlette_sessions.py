@@ -3,7 +3,7 @@ Reopening the SQLAlchemy sessions of a request for the background tasks that run
 
 A FastAPI dependency with `yield` typically commits and closes its session at the end of the request. In a *plain*
 request, which has no coordlib transaction, the background tasks have run by then. In a transaction they must wait for
-its commit, so the module `background` may run them after the request, where they would find the session closed.
+its commit, so the module `starlette` may run them after the request, where they would find the session closed.
 
 Unlike a closed file, a closed session raises no error. It would ignore changes to its former objects, and would write
 without the request's tenant, which the request has selected with a schema map and the database settings of its

@@ -40,13 +40,13 @@ from coordlib.api.context.lookup import innermost_scope
 from coordlib.api.context.scope import Scope, ScopeRole, current_context, leave_finished_transactions
 from coordlib.api.locks.holds import context_holds, hold_references
 from coordlib.api.on_commit.deferral import deferring_scope, is_deferring
-from coordlib.integrations.starlette import STARLETTE
+from coordlib.integrations.libraries import STARLETTE
 from coordlib.patches import Function, Library, PatchSet, PrivateName, When
 from coordlib.patches.thread_pools import leave_voted_request
 from coordlib.system import fork
 
 if TYPE_CHECKING:
-    from coordlib.integrations.starlette.sessions import RequestSession
+    from coordlib.integrations.deferral.starlette_sessions import RequestSession
 
 __all__ = ["TASKS", "joined_request"]
 
@@ -325,7 +325,7 @@ async def _watch_sessions(scope: Scope) -> list[RequestSession]:
     if scope.sessions is None or scope.role is not ScopeRole.HTTP_CALLEE:
         return []
     with fork.importing:
-        from coordlib.integrations.starlette.sessions import RequestSession
+        from coordlib.integrations.deferral.starlette_sessions import RequestSession
 
     sessions = [RequestSession(session) for session in scope.sessions.owned()]
     for session in sessions:

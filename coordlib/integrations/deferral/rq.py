@@ -34,7 +34,7 @@ from rq.utils import now
 
 from coordlib.api.context.scope import Scope
 from coordlib.api.on_commit.deferral import check_not_deferred, defer, is_deferring
-from coordlib.integrations.queues import (
+from coordlib.integrations.deferral.queues import (
     check_poll,
     is_in_eager_task,
     refuse_waits_for,

@@ -27,9 +27,9 @@ from coordlib.api.locks.rows import forget_writers, late_commit_keeper, open_wri
 from coordlib.api.locks.spec import LockSpec
 from coordlib.api.owners import current_owner
 from coordlib.errors import CoordError, UsageError
-from coordlib.integrations.starlette import STARLETTE
+from coordlib.integrations.libraries import ANYIO, STARLETTE
 from coordlib.operations.aio import asyncio, running_loop
-from coordlib.patches import Function, Library, PatchSet, PrivateName, When
+from coordlib.patches import Function, PatchSet, PrivateName, When
 from coordlib.system.triggers import LOCK, START
 
 __all__ = ["cover_views"]
@@ -41,7 +41,6 @@ POLL_SECONDS: Final = 0.005
 
 _SCOPE_KEY: Final = "coordlib.responded"
 
-ANYIO: Final = Library("AnyIO", "4.16 to 4.17")
 REQUESTS: Final = PatchSet(STARLETTE, When.LOCKS)
 THREADS: Final = PatchSet(ANYIO, When.LOCKS)
 _REASON: Final = "Finds the request for which a worker thread takes a lock."

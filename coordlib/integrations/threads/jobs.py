@@ -10,12 +10,13 @@ from __future__ import annotations
 from typing import Any, Final
 
 from coordlib.api.transactions.patching import find_submitter
+from coordlib.integrations import libraries
 from coordlib.patches import Function, Library, PatchSet, When
 from coordlib.patches.thread_pools import track_job
 
 __all__ = ["ANYIO", "ASGIREF"]
 
-ANYIO: Final = PatchSet(Library("AnyIO", "4.16 to 4.17"), When.TRANSACTION)
+ANYIO: Final = PatchSet(libraries.ANYIO, When.TRANSACTION)
 ASGIREF: Final = PatchSet(Library("asgiref", "3.14"), When.TRANSACTION)
 
 _REASON: Final = "Prevents the commit while a function that has written is still running on a thread."

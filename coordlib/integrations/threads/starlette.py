@@ -23,14 +23,15 @@ from anyio import CapacityLimiter
 from anyio.to_thread import current_default_thread_limiter
 
 from coordlib.databases.row_locks import LockingBlock, current_block
-from coordlib.integrations.starlette.background import joined_request
+from coordlib.integrations.deferral.starlette import joined_request
+from coordlib.integrations.libraries import ANYIO
 from coordlib.operations.aio import running_loop
-from coordlib.patches import Function, Library, PatchSet, When
+from coordlib.patches import Function, PatchSet, When
 
 __all__ = ["THREADS", "serving"]
 
 # Applied when the process prepares to take part in the transactions of its callers.
-THREADS: Final = PatchSet(Library("AnyIO", "4.16 to 4.17"), When.CALLEE)
+THREADS: Final = PatchSet(ANYIO, When.CALLEE)
 
 
 class _OwnThreads(NamedTuple):
@@ -53,7 +54,7 @@ def serving(asgi_scope: Mapping[str, Any], has_responded: Callable[[], bool]) ->
     Serve a request that has joined a transaction. `ASGIMiddleware` calls the application in this block.
 
     The request has its own worker threads until it has responded, because FastAPI needs a thread even to validate the
-    response. The block also makes the request's background tasks wait for the commit (see `background`).
+    response. The block also makes the request's background tasks wait for the commit (see `deferral.starlette`).
     """
     limiter = CapacityLimiter(current_default_thread_limiter().total_tokens)
     token = _threads.set(_OwnThreads(limiter, running_loop(), has_responded))

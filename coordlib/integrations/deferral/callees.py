@@ -17,7 +17,7 @@ from pkgutil import resolve_name
 from typing import Any, Final
 
 from coordlib.api.context.lookup import request_scope
-from coordlib.integrations.queues import scope_deferring, should_defer
+from coordlib.integrations.deferral.queues import scope_deferring, should_defer
 from coordlib.patches import Function, Library, Patch, PatchSet, When
 from coordlib.system import fork
 

@@ -21,7 +21,7 @@ from typing import Any, Final
 from huey.api import Huey, Result, ResultGroup, Task
 
 from coordlib.api.on_commit.deferral import check_not_deferred, defer, is_deferring
-from coordlib.integrations.queues import check_poll, refuse_waits_for, running_eagerly, setting, should_defer
+from coordlib.integrations.deferral.queues import check_poll, refuse_waits_for, running_eagerly, setting, should_defer
 from coordlib.patches import Function, Library, PatchSet, When
 
 __all__ = ["DEFERRAL"]

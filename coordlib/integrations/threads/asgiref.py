@@ -1,4 +1,4 @@
-"""Django: errors in views, and mail. Its ORM is in `coordlib.databases.django`, and its middleware in `contrib`."""
+"""Checking that asgiref can carry a request's context variables over to its hooks."""
 
 from importlib import import_module
 

@@ -2,7 +2,7 @@
 Reporting to the current transaction the exceptions that Starlette turns into responses.
 
 Otherwise the transaction would see only the response, and could commit a half-finished request. See
-`coordlib.integrations.views`.
+`coordlib.integrations.failures`.
 
 Two of Starlette's middlewares hold the application's exception handlers. When a request passes through one of them in a
 transaction, we replace its handlers with wrappers that report the exception first. The wrappers then stay in place, and
@@ -21,8 +21,8 @@ from starlette.middleware.exceptions import ExceptionMiddleware
 from starlette.routing import Router
 
 from coordlib.api.context.lookup import innermost_scope
-from coordlib.integrations.starlette import STARLETTE
-from coordlib.integrations.views import report_failure
+from coordlib.integrations.failures.reporting import report_failure
+from coordlib.integrations.libraries import STARLETTE
 from coordlib.patches import Function, PatchSet, PrivateName, When
 
 __all__ = ["install"]

@@ -22,7 +22,7 @@ from typing import Any, Final
 from dramatiq import Broker, Message, Middleware
 
 from coordlib.api.on_commit.deferral import check_not_deferred, defer
-from coordlib.integrations.queues import check_poll, setting, should_defer, warn_of_early_step
+from coordlib.integrations.deferral.queues import check_poll, setting, should_defer, warn_of_early_step
 from coordlib.patches import Function, Library, PatchSet, When
 
 __all__ = ["DEFERRAL"]
