@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from coordlib.machine.commands import COMMANDS, CONDITIONS, WRITES, Part, decode_command
 from coordlib.machine.limits import Limits
 
-__all__ = ["UNKNOWN_TO_0_7", "Feature", "known_features", "needed_features"]
+__all__ = ["Feature", "known_features", "needed_features"]
 
 # The values of `Feature.sort`. Members send them to each other, so they must not change. A member's profile
 # also uses 3, for its memory limit, and 4, for what it supports outside the log.
@@ -30,10 +30,6 @@ class Feature(NamedTuple):
 
     sort: int  # which sort of feature this is: `_COMMAND`, `_CONDITION` or `_WRITE`
     number: int  # unique only among the features of the same sort
-
-
-UNKNOWN_TO_0_7: Final = frozenset([Feature(_COMMAND, 46), Feature(_WRITE, 5)])
-"""`Maps.compare_and_change` and `Maps.change_key`, which ordinary calls use although 0.7.0 would stop at them."""
 
 
 def known_features() -> frozenset[Feature]:

@@ -660,12 +660,8 @@ class Maps(Kind):
 
     @query(15, KeyRole.READ_ONLY)
     def lifetimes(self, name: Name, keys: Annotated[Sequence[Key], "update_pairs_max"]) -> tuple[list[bool], bool]:
-        """
-        Reply with whether each key has an expiry, and whether `compare_and_change` and `change_key` may be sent.
-
-        They may once the log has a `Locks.continue_tokens`, which shows that no member runs 0.7.0.
-        """
-        return [self._has_expiry(name, key) for key in keys], self.context.has_continued_tokens()
+        """Reply with whether each key has an expiry, and then with True, which clients of 0.8.0 expect."""
+        return [self._has_expiry(name, key) for key in keys], True
 
     def _versioned_rows(self, name: bytes, keys: Sequence[bytes]) -> list[tuple[bytes | None, int]]:
         return [

@@ -15,12 +15,7 @@ __all__ = ["ReleaseTicket"]
 
 
 class ReleaseTicket(NamedTuple):
-    """
-    A grant, and the members that must confirm a copy of its release. It is encoded as a CBOR array of its fields.
-
-    Version 0.7.0 has no part in `member.doubts`, and its tickets are flat arrays. Each version ignores the tickets of
-    the other, so a release waits for its commit unless the client and all members keep that module's invariant.
-    """
+    """A grant, and the members that must confirm a copy of its release. It is encoded as an array of its fields."""
 
     acquisition: int  # the sequence of the command that acquired the lock
     token: int

@@ -65,7 +65,7 @@ EXECUTION_MIN: Final = 1 << 8
 """The lowest value of a random `ServiceCall.branch_number`. Such a number is also called an *execution*."""
 
 TAKES_EVENTS: Final = b"events"
-"""The payload of PREPARE and COMMIT_1P, which shows that the caller accepts `ServiceReply.events`. 0.7.0 sends none."""
+"""The payload of PREPARE and COMMIT_1P, which shows that the caller accepts `ServiceReply.events`."""
 
 _HAS_EVENTS: Final = "\0"  # in a `CallReport`; shorter than any fingerprint
 

@@ -15,7 +15,7 @@ from itertools import chain
 
 from coordlib.api.base import Node, ask_gen
 from coordlib.api.buffer.paging import first_batch
-from coordlib.errors import RemoteProtocolError, UsageError
+from coordlib.errors import UsageError
 from coordlib.machine.maps import Maps
 from coordlib.operations.request import OpGen
 from coordlib.wire.messages import RequestKind
@@ -36,20 +36,14 @@ def has_lifetimes_gen(
     node: Node, name: bytes, keys: Sequence[bytes], likely_next: Iterable[bytes] = ()
 ) -> OpGen[dict[bytes, bool]]:
     """
-    Return whether each of `keys` has a lifetime, and bring `node.upgrade` up to date.
+    Return whether each of `keys` has a lifetime.
 
     Args:
         likely_next: More keys, of which the result includes as many as fit into the same requests.
     """
     found: dict[bytes, bool] = {}
-    try:
-        while unknown := [key for key in keys if key not in found]:
-            batch = first_batch(chain(unknown, likely_next))
-            flags, is_upgraded = yield from ask_gen(node, RequestKind.QUERY, Maps.lifetimes.encode(name, batch))
-            found.update(zip(batch, flags, strict=True))
-            node.upgrade.is_pending = not is_upgraded
-    except RemoteProtocolError:  # the leader runs 0.7.0, which reveals a ttl but not whether a key is ephemeral
-        for key in keys:
-            _exists, ttl_ms = yield from ask_gen(node, RequestKind.QUERY, Maps.ttl.encode(name, key))
-            found[key] = ttl_ms is not None
+    while unknown := [key for key in keys if key not in found]:
+        batch = first_batch(chain(unknown, likely_next))
+        flags, _ = yield from ask_gen(node, RequestKind.QUERY, Maps.lifetimes.encode(name, batch))
+        found.update(zip(batch, flags, strict=True))
     return found

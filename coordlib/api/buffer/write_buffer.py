@@ -41,7 +41,7 @@ from coordlib.api.buffer.retry_queue import RetryTicket
 from coordlib.api.buffer.write_set import Place, Write, WriteSet
 from coordlib.api.encoding.codec import EVERYTHING, Span
 from coordlib.api.routing import together
-from coordlib.errors import ForkedError, RemoteProtocolError, RevisionCompacted, TransactionAborted, UsageError
+from coordlib.errors import ForkedError, RevisionCompacted, TransactionAborted, UsageError
 from coordlib.machine.commands import Part
 from coordlib.machine.limits import Limits
 from coordlib.machine.maps import Maps
@@ -239,13 +239,7 @@ class WriteBuffer:
         while fetched_count < len(unknown) and whole_map not in self._scans:
             self.check_open()
             batch = unknown[fetched_count : fetched_count + KEYS_IN_QUERY_MAX]
-            query = self._keys_query
-            try:
-                fetched_count += yield from self._fetch_keys_gen(query.part(name, batch))
-            except RemoteProtocolError:
-                if query is Maps.get_many_versioned:
-                    raise
-                self._keys_query = Maps.get_many_versioned  # the leader runs 0.7.0
+            fetched_count += yield from self._fetch_keys_gen(self._keys_query.part(name, batch))
         if whole_map in self._scans:
             items = self._scans[whole_map]
             return {key: items.get(key) for key in keys}

@@ -76,7 +76,7 @@ class MemberEntry(NamedTuple):
     endpoint: str
     lease: int  # the id of the member's lease in etcd
     secret_ids: Sequence[bytes]  # the ids of the cluster secrets that the member was given
-    # The member's report on its links (see `reachability`). A member of 0.7.0 writes none.
+    # The member's report on its links (see `reachability`). A member that is too old writes none.
     unreached: Sequence[str] = ()  # the members that it cannot connect to
     was_outnumbered: bool = False  # it has lost several members at once, and has been alone ever since
 

@@ -2,8 +2,7 @@
 Moves the leadership away from a member that the others cannot reach. This module performs no I/O.
 
 A leader keeps its lease for as long as it can reach etcd, so it has to step down voluntarily. It cannot tell from its
-own connections who is at fault, so each member reports in its registration which members it cannot connect to. A member
-of 0.7.0 reports nothing, and is judged by the reports of the others.
+own connections who is at fault, so each member reports in its registration which members it cannot connect to.
 
 A link is *broken* once either of its two connections has been down for a *grace period*, in which a crashed member
 would have lost its registration. That period is twice the lease. A member is *cut off* if its number of broken links is
@@ -86,7 +85,7 @@ class Reachability:
         best = min(standings.values())
         candidates = [name for name in others if standings[name] == best]
         if best < own:
-            return candidates[term % len(candidates)]  # it varies, because a member of 0.7.0 may be cut off too
+            return candidates[term % len(candidates)]  # it varies, because a candidate may be cut off too
         is_long_turn = (self._turns + 1) % LONG_TURN_EVERY == 0
         is_turn_over = periods_led >= (LONG_TURN_PERIODS if is_long_turn else 1)
         if best == own and own.broken_links == len(others) and is_turn_over:

@@ -2,17 +2,12 @@
 The commands with which a leader begins its term. This module performs no I/O.
 
 Members cannot tell old copies of their disks, or empty ones, from a normal start. So each leader *continues* the
-fencing tokens from the date. The first leader that can also pools the workers of ids.
+fencing tokens from the date. The cluster's first leader also pools the workers of ids.
 
-A member of 0.7.0 stops at either command. They are therefore left out until every member has reported that it knows
-them. From then on, the state shows that they were sent, and a member that is down does not hold them up.
-
-Invariant: once the commands can be sent, a leader appends no other command in its term before them.
+Invariant: a leader appends no other command in its term before these.
 """
 
 from __future__ import annotations
-
-from collections.abc import Callable
 
 from coordlib.errors import NotLeader, Overloaded
 from coordlib.machine import commands
@@ -26,17 +21,11 @@ __all__ = ["Continuation"]
 
 
 class Continuation:
-    """
-    Appends the commands while this member is the leader.
+    """Appends the commands while this member is the leader."""
 
-    Args:
-        is_known_to_all: Returns True if every member can apply a command.
-    """
-
-    def __init__(self, log: OrderedLog, machine: Machine, is_known_to_all: Callable[[bytes], bool]) -> None:
+    def __init__(self, log: OrderedLog, machine: Machine) -> None:
         self._log = log
         self._machine = machine
-        self._is_known_to_all = is_known_to_all
         self.reset()
 
     def reset(self) -> None:
@@ -50,13 +39,11 @@ class Continuation:
         Return False if they are due but cannot be appended yet, in which case the caller must try again.
         """
         date_ms = clock.wall_ms(now)
-        due = [Locks.continue_tokens.encode(max(0, date_ms or 0))]
-        if not self._machine.kind(Locks).has_continued_tokens() and not self._is_known_to_all(due[0]):
-            return True
         if date_ms is None:
             return False
         if self._wall_offset_ms is not None and abs(date_ms - now - self._wall_offset_ms) <= AHEAD_MS_MAX:
             return True
+        due = [Locks.continue_tokens.encode(max(0, date_ms))]
         if not self._machine.kind(IdWindows).is_pooled:
             due.append(IdWindows.pool_workers.encode())
         try:

@@ -82,8 +82,7 @@ class Doubts:
     def take_keep_alive(self, keep_alive: WireRequest, term_index: int) -> None:
         """Count a keep-alive as a report if it is one. `term_index` is the index of an entry of this leader's term."""
         # A keep-alive can be forwarded, so one that was sent before a release could arrive after this member's restart.
-        # A client of 0.7.0 names no index, and its releases wait for their commit (see `ReleaseTicket`).
-        may_predate_term = 0 < keep_alive.acknowledged < term_index
+        may_predate_term = keep_alive.acknowledged < term_index
         has_uncommitted_release = keep_alive.sequence != 0
         if not may_predate_term and not has_uncommitted_release:
             self.take_report(keep_alive.session)

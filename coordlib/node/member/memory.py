@@ -20,7 +20,6 @@ from collections.abc import Callable
 from typing import Final
 
 from coordlib.errors import QuotaExceeded
-from coordlib.machine.locks import Locks
 from coordlib.machine.machine import Machine
 from coordlib.node.member.profiles import Profiles
 from coordlib.quotas import MEMORY_LIMIT_NAME, REMEDIES, Quotas
@@ -68,7 +67,7 @@ class MemoryRoom:
         if not limits:
             return
         name = min(limits, key=limits.__getitem__)
-        room_bytes = self._room_bytes(machine, limits[name])
+        room_bytes = self._room_bytes(limits[name])
         wanted = machine.data_size_bytes + growth_bytes
         if wanted > room_bytes:
             raise QuotaExceeded(
@@ -86,21 +85,20 @@ class MemoryRoom:
         limits = self._profiles.memory_limits
         if not limits:
             return {}
-        return {MEMORY_LIMIT_NAME: (machine.data_size_bytes, self._room_bytes(machine, min(limits.values())))}
+        return {MEMORY_LIMIT_NAME: (machine.data_size_bytes, self._room_bytes(min(limits.values())))}
 
-    def _room_bytes(self, machine: Machine, limit_bytes: int) -> int:
+    def _room_bytes(self, limit_bytes: int) -> int:
         """Return how large this shard's state may grow on a member with a memory limit of `limit_bytes`."""
-        room_bytes = _room_bytes_of_0_7(limit_bytes, self._shard_count)
-        if machine.kind(Locks).has_continued_tokens():  # no member runs 0.7.0 (see `continuation`)
-            room_bytes = max(room_bytes, int((limit_bytes - self._shard_count * RESERVE_BYTES) / COPIES))
-        return room_bytes // self._shard_count
+        room_bytes = int((limit_bytes - self._shard_count * RESERVE_BYTES) / COPIES)
+        return max(room_bytes, _room_floor_bytes(limit_bytes, self._shard_count)) // self._shard_count
 
 
-def _room_bytes_of_0_7(limit_bytes: int, shard_count: int) -> int:
+def _room_floor_bytes(limit_bytes: int, shard_count: int) -> int:
     """
-    Return the room of all shards on a member of 0.7.0, which holds its whole log and, at times, two states.
+    Return the least room of all shards together.
 
-    An upgrade never takes any of it away.
+    This is more than the usual formula gives to several shards under a small limit. It must never be lowered, because a
+    stored state may already fill it.
     """
     spare_bytes = limit_bytes - (50 << 20) * (shard_count + 1)
     return max(ROOM_BYTES_MIN, spare_bytes // 5)

@@ -36,8 +36,8 @@ This is safe for three reasons:
 A release waits for its commit in these cases:
 
 * The lock has waiters, a delay or a pin, or a limit on acquisitions is close.
-* The cluster has one voter, a member is down, the membership is changing, a member or the client runs 0.7.0, or the
-  cluster uses `reads="quorum"` or the log in etcd.
+* The cluster has one voter, a member is down, the membership is changing, or the cluster uses `reads="quorum"` or the
+  log in etcd.
 * The leader has more than eight unapplied commands, or over a third of the recent ones overlapped others. Such commands
   already share messages and syncs, so copies would only cost CPU time.
 * The client has other commands in flight, or is not connected to exactly the ticket's members. If the confirmations are

@@ -27,7 +27,7 @@ RELEASE_OFFSET_MS: Final = 1 << 48
 What this release adds to `made_ms`, so that its processes count as newer than any of an earlier release.
 
 Otherwise, a job that still has the earlier release would take the member over, and stop it at a command that it does
-not know. A release that sends new commands unasked must add more. That of 0.7.0 is 0.
+not know. A release that sends new commands unasked must add more.
 """
 
 # These settings affect only clients, so they are no part of a `MemberVersion`.

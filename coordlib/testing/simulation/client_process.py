@@ -16,7 +16,6 @@ from functools import partial
 from typing import Any, Protocol
 
 from coordlib.api.activities import Activities
-from coordlib.api.base import Upgrade
 from coordlib.api.map_levels import MapLevels
 from coordlib.api.stored_names import StoredNames
 from coordlib.errors import CoordError, NoQuorum
@@ -94,7 +93,6 @@ class ClientProcess(SimulatedProcess, ClientDriver, PartialNode):
         super()._init_process(world, name)
         self.stored_names = StoredNames()
         self.map_levels = MapLevels()
-        self.upgrade = Upgrade()
         self.instruments = Instruments()
         self.identity = f"{name} {self.start_number}"  # unique to this start, like `system.identify_process()`
         self.supervisor = None  # a real client may start its host's member, but here the world does that

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from coordlib.api.base import Upgrade
 from coordlib.api.map_levels import MapLevels
 from coordlib.api.stored_names import StoredNames
 from coordlib.node.client.copied_maps import CopiedMaps
@@ -41,7 +40,6 @@ class ImpatientNode(PartialNode):
     drift_percent: int = 1
     stored_names: StoredNames = field(default_factory=StoredNames)
     map_levels: MapLevels = field(default_factory=MapLevels)
-    upgrade: Upgrade = field(default_factory=Upgrade, compare=False)
 
     @property
     def maps(self) -> CopiedMaps:

@@ -640,11 +640,11 @@ def test_an_older_cluster_object_logs_that_its_member_settings_differ(
 
 
 def test_a_later_process_of_an_earlier_release_does_not_take_the_member_over(environment: dict[str, str]) -> None:
-    """Version 0.7.0 records the plain time of its start, and chooses the member's version as this one does."""
+    """An earlier release adds less to the time of its start, and chooses the member's version as this one does."""
     with coordlib.Cluster.from_env(environment):
         (record,) = Path(environment["COORDLIB_DATA_DIR"]).glob("attached-*")
         ours = MemberVersion(**_parse_record(record.read_bytes()))
-        earlier = replace(ours, digests={**ours.digests, "code": "0.7.0"}, made_ms=monotonic_ms() + 1)
+        earlier = replace(ours, digests={**ours.digests, "code": "earlier"}, made_ms=monotonic_ms() + 1)
         assert choose_version([ours, earlier]) == ours
 
 

@@ -16,14 +16,11 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import coordlib
-from coordlib.api.transactions.callees import hosting
 from coordlib.databases import AsyncSQLAlchemy, Django, SQLAlchemy
 from coordlib.databases.mariadb.branch import MariaDBBranch
 from coordlib.databases.postgresql import branch as postgresql_branch
-from coordlib.errors import RemoteProtocolError
 from coordlib.operations.pool import start_thread
 from coordlib.testing.databases import PostgreSQLServer
-from coordlib.txn.service import ServiceCall, decode_service_call
 from tests.support.database_servers import running
 from tests.support.databases import Maria, Postgres, sql
 from tests.support.engines import Application, save
@@ -446,21 +443,6 @@ def test_a_service_that_commits_in_one_phase_is_covered(
     with late_commit(shop, gate, *steps("first")):
         sell_second(shop, gate, *steps("second"))
     assert postgres.rows() == ["first"]
-
-
-def test_a_host_that_rejects_the_locks_of_a_call_gets_it_without_them(
-    shop: Shop, postgres: Postgres, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def decode_as_in_0_7(body: bytes) -> ServiceCall:
-        call = decode_service_call(body)
-        if call.locks or call.verb > 5:
-            raise RemoteProtocolError("malformed call to a service")
-        return call
-
-    monkeypatch.setattr(hosting, "decode_service_call", decode_as_in_0_7)
-    till = host_till(shop)
-    shop.run("begin", "lock", lambda: till.execute(SELL.format("a")))
-    assert postgres.rows() == ["a"]
 
 
 # -- MariaDB and MySQL

@@ -47,10 +47,8 @@ class Leader:
         self.scheduler = WorkScheduler("n1", tuning, lambda: self.worked_ms)
         membership = Membership("n1", {"n1": ""})
         self.witnesses: tuple[str, ...] = ()  # the members that a ticket names; without any, no tickets are issued
-        self.are_all_upgraded = False  # if True, the leader begins its next term with commands of its own
         self.callbacks = RequestCallbacks(
             check_known=lambda command: None,
-            is_known_to_all=lambda command: self.are_all_upgraded,
             admit_growth=lambda growth_bytes: None,
             answer_operator=lambda request, now: b"",
             early_releases=EarlyReleases(lambda: self.witnesses, lambda index, now: None, not has_restarted),

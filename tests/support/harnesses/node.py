@@ -9,10 +9,12 @@ from typing import Any
 from coordlib.api.base import ask_gen
 from coordlib.api.maps.base import _MapBase
 from coordlib.config.model import Timing, Tuning
-from coordlib.machine.features import known_features
+from coordlib.machine.features import Feature, known_features
 from coordlib.machine.limits import Limits
+from coordlib.machine.locks import Locks
 from coordlib.node.member.disk import DiskAgent
 from coordlib.node.member.disk_kernel import DiskKernel
+from coordlib.node.member.profiles import _WITNESS
 from coordlib.operations.request import OpGen
 from coordlib.storage.base import FORMAT_VERSION, DiskIdentity
 from coordlib.storage.memory import MemoryEvents, MemoryStorage
@@ -23,6 +25,7 @@ from coordlib.wire.messages import RequestKind
 from tests.support.replicas import new_replica
 
 TIMEOUT_MS = 15_000
+TOO_OLD_FEATURES = (known_features() | {_WITNESS}) - {Feature(0, Locks.continue_tokens.number)}
 NOW = 1000
 
 
@@ -72,10 +75,10 @@ def start_all(world: World) -> None:
 
 
 def start_too_old(world: World, name: str) -> MemberProcess:
-    """Start a member that has the profile of version 0.6.0, and that refuses no peer, as in that version."""
+    """Start a member that has the profile of version 0.7.0, and that refuses no peer, as in that version."""
     member = world.start_member(name)
     profiles = member.kernel.profiles
-    profiles._features = known_features()
+    profiles._features = TOO_OLD_FEATURES
     profiles.set_memory_limit(0)  # rebuilds the profile from the features
     return member
 

@@ -10,11 +10,7 @@ import pytest
 from coordlib.api.buffer.write_buffer import WriteBuffer
 from coordlib.api.encoding.codec import encode_key, encode_value
 from coordlib.api.maps.base import _MapBase
-from coordlib.errors import UpgradeNeeded, UsageError
-from coordlib.machine import commands
-from coordlib.machine.features import UNKNOWN_TO_0_7, needed_features
-from coordlib.machine.limits import Limits
-from coordlib.machine.locks import Locks
+from coordlib.errors import UsageError
 from coordlib.machine.maps import Maps
 from coordlib.testing.simulation.partial_nodes import ImpatientNode
 from coordlib.wire.messages import RequestKind
@@ -24,12 +20,9 @@ from tests.support.harnesses.reads import Member
 class Leader(Member):
     """A state machine that also applies commands, with a map of its own client."""
 
-    def __init__(self, *, is_upgraded=True):
+    def __init__(self):
         super().__init__()
-        if is_upgraded:
-            self.driver.run(0, Locks.continue_tokens.encode(0))
         self.node = ImpatientNode(lambda: 0, 1000, bytes(16))
-        self.refusals = 0
 
     def map(self, **options):
         return _MapBase(self.node, "m", **options)
@@ -42,10 +35,6 @@ class Leader(Member):
             return super().answer(request)
         self.before_query()
         self.requests += 1
-        is_upgraded = self.driver.machine.kind(Locks).has_continued_tokens()
-        if not is_upgraded and needed_features(request.body, Limits()) & UNKNOWN_TO_0_7:
-            self.refusals += 1
-            return commands.encode_error(UpgradeNeeded("as in `Profiles.check_known`"))
         acknowledged = self.driver.sequences.get(self._session, 0)
         return self.driver.apply(self._session, request.body, acknowledged=acknowledged).reply
 
@@ -117,32 +106,6 @@ def test_a_lifetime_that_a_key_gets_just_before_its_change_is_not_lost():
     leader.before_query = lambda: leader.write(Maps.put_expiring.encode(b"m", encode_key("k"), b"\0", 1000, False))
     with pytest.raises(UsageError, match="permanent"):
         leader.run(leader.map()._compare_and_set_gen("k", 0, 1))
-
-
-@pytest.mark.parametrize("is_leader_older", [False, True])
-def test_a_ttl_is_also_protected_while_a_member_is_older(monkeypatch, is_leader_older):
-    leader = Leader(is_upgraded=False)
-    if is_leader_older:
-        monkeypatch.delitem(commands.QUERIES, Maps.lifetimes.number)
-        monkeypatch.delitem(commands.QUERIES, Maps.get_many_for_update.number)
-    leader.set({"permanent": 0})
-    leader.run(leader.map()._put_gen("expiring", 0, ttl=60))
-    for within in (WriteBuffer(leader.node, is_read_only=False), None):
-        values = leader.map(within=within)
-        assert leader.run(values._compare_and_set_gen("permanent", 0, 1))
-        assert not leader.run(values._compare_and_set_gen("expiring", 5, 1))
-        with pytest.raises(UsageError, match="permanent"):
-            leader.run(values._compare_and_set_gen("expiring", 0, 1))
-        assert leader.run(values._compare_and_set_gen("expiring", 0, 1, ttl="keep"))
-    assert leader.refusals == 2  # only in the first call
-
-
-def test_a_client_notices_when_the_last_member_has_been_upgraded():
-    leader = Leader(is_upgraded=False)
-    leader.set({"k": 0})
-    leader.run(leader.map()._compare_and_set_gen("k", 0, 1))
-    leader.driver.run(0, Locks.continue_tokens.encode(0))
-    assert [leader.count_requests(leader.map()._compare_and_set_gen("k", n, n + 1)) for n in (1, 2)] == [2, 1]
 
 
 def test_pop_of_a_key_that_keeps_changing_ends_with_its_last_value():

@@ -30,7 +30,6 @@ from coordlib.errors import (
     CallTimeout,
     CoordError,
     Overloaded,
-    RemoteProtocolError,
     ServiceError,
     ServiceUnreachable,
     TransactionAborted,
@@ -264,10 +263,7 @@ class ServiceCaller:
                 if self._is_out_of_time(work):
                     problem = "did not answer in time" if may_have_arrived else "was overloaded until the timeout"
                     raise self._abort_for_timeout(work, operation, began_ms, problem) from error
-            except BaseException as error:
-                if isinstance(error, RemoteProtocolError) and participant.leave_out_locks():
-                    request = participant.call_again(operation, payload, work.expires_ms)
-                    continue
+            except BaseException:
                 self._doom_for_interruption(work, operation)
                 raise
 

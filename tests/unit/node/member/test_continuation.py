@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from coordlib.errors import UpgradeNeeded
 from coordlib.machine.ids import IdWindows
 from coordlib.machine.locks import Locks
 from coordlib.machine.machine import Machine
 from coordlib.machine.maps import LEASES_MAP, Maps
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.sessions import Sessions
-from coordlib.machine.transactions import Transactions
 from coordlib.node.process.restore import skip_ahead
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import RequestKind
@@ -50,24 +48,18 @@ def is_above(later: tuple[int, int], earlier: tuple[int, int]) -> bool:
     return later[0] > earlier[0] and later[1] > earlier[1]
 
 
-def test_nothing_is_sent_until_all_members_know_the_commands() -> None:
+def test_the_first_leader_continues_the_tokens_and_pools_the_workers() -> None:
     leader = Leader()
     begin_term(leader, DATE_MS)
     assert leader.service.is_ready
-    assert not {Locks.continue_tokens.number, IdWindows.pool_workers.number} & leader.machine.applied_commands
-    leader.are_all_upgraded = True
-    leader.service.observe_clock("n1", DATE_MS, leader.now)
-    leader.apply()
     assert leader.machine.kind(Locks).grants == TOKEN
     assert leader.machine.kind(IdWindows).is_pooled
 
 
-def test_a_held_request_is_granted_after_the_continuation_even_if_a_member_is_down() -> None:
+def test_a_held_request_is_granted_after_the_continuation() -> None:
     leader = Leader()
-    leader.are_all_upgraded = True
     begin_term(leader, DATE_MS)
     session = leader.open()
-    leader.are_all_upgraded = False  # as when a member has not sent its profile to the new leader
     leader.elect("n2")
     leader.elect(knows_time=False)
     leader.ask(RequestKind.COMMAND, Locks.acquire.encode(b"door"), session=session, sequence=1)
@@ -89,7 +81,6 @@ def test_a_cluster_that_forms_without_one_of_its_members_begins_at_the_date() ->
 @pytest.mark.parametrize("wrong_ms", [0, YEAR_9999_MS])
 def test_tokens_continue_as_soon_as_a_wrong_clock_is_corrected(wrong_ms: int) -> None:
     leader = Leader()
-    leader.are_all_upgraded = True
     begin_term(leader, wrong_ms)
     leader.service.observe_clock("n1", DATE_MS, leader.now)
     leader.apply()
@@ -123,20 +114,3 @@ def test_an_old_state_continues_above_the_later_one_whether_it_is_put_back_or_re
     restored = restore(old)
     skip_ahead(restored, DATE_MS + 10**9 + 2)
     assert is_above(tokens_of(restored, None), put_back)
-
-
-@pytest.mark.parametrize(
-    "command",
-    [
-        Maps.compare_and_change.encode(b"m", b"k", b"1", b"2"),
-        Transactions.decide.encode(b"", otherwise=[Maps.change_key.part(b"m", b"k", b"2")]),
-    ],
-)
-def test_changes_of_values_wait_for_the_continuation_even_if_no_older_member_is_known(command: bytes) -> None:
-    with World(1) as world:
-        member = world.start_member("n1", bootstrap=True)
-        driver = MachineDriver()
-        with pytest.raises(UpgradeNeeded):
-            member.kernel.profiles.check_known(driver.machine, command)
-        driver.run(0, Locks.continue_tokens.encode(DATE_MS))
-        member.kernel.profiles.check_known(driver.machine, command)

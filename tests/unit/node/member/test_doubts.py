@@ -127,12 +127,6 @@ def test_a_keep_alive_is_a_report_only_if_it_is_from_this_term_and_no_release_is
     assert not leader.doubts()
 
 
-def test_a_keep_alive_of_the_previous_version_is_a_report() -> None:
-    leader = Successor()
-    leader.ask(RequestKind.KEEP_ALIVE, session=leader.holder, sequence=0, acknowledged=0)
-    assert not leader.doubts()
-
-
 def test_the_reports_of_ended_sessions_make_room_and_those_of_live_ones_remain() -> None:
     leader = Successor(limits=Limits(sessions_max=2))
     for session in (leader.holder, *range(1000, 1100)):

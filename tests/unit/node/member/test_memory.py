@@ -18,6 +18,7 @@ from coordlib.machine.streams import ANY, Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.node.member import memory
 from coordlib.node.member.disk_kernel import DiskKernel
+from coordlib.node.member.memory import MemoryRoom
 from coordlib.operations.request import Request
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import RequestKind
@@ -156,10 +157,10 @@ def test_members_with_different_limits_do_not_take_each_other_for_older(world: W
         assert not any(entry["is_older"] for entry in member.kernel.status(member.clock())["members"].values())
 
 
-def test_the_room_doubles_once_no_member_can_run_0_7(world: World, limits: dict[str, int]) -> None:
-    leader = leader_of(world)
-    set_limit(world, limits, leader.name, 512 * MIB)
-    room = leader.kernel._memory
-    (before,) = room.quotas(Machine()).values()  # no leader has continued the tokens in this state
-    (after,) = room.quotas(leader.machine).values()
-    assert (before[1] // MIB, after[1] // MIB) == (82, 167)
+@pytest.mark.parametrize(("limit_mib", "shards", "room_mib"), [(512, 1, 167), (512, 4, 13)])
+def test_the_room_is_never_smaller_than_a_stored_state_may_be(
+    world: World, limit_mib: int, shards: int, room_mib: int
+) -> None:
+    room = MemoryRoom(leader_of(world).kernel.profiles, lambda: limit_mib * MIB, shards, now=0)
+    ((_, room_bytes),) = room.quotas(Machine()).values()
+    assert room_bytes // MIB == room_mib

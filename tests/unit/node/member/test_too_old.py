@@ -1,4 +1,4 @@
-"""Tests of the refusal of members that are older than 0.7.0, with the log on disk and in etcd."""
+"""Tests of the refusal of members that are older than 0.8.0, with the log on disk and in etcd."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from contextlib import contextmanager
 
 import pytest
 
-from coordlib.machine.features import known_features
 from coordlib.testing.simulation.member_process import MemberProcess
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import Profile, Refusal
 from tests.simulation.etcd import SimulatedEtcd
 from tests.support.harnesses.node import (
     TIMEOUT_MS,
+    TOO_OLD_FEATURES,
     all_caught_up,
     all_have_leader,
     follower_of,
@@ -56,7 +56,7 @@ def logged_refusals(member: MemberProcess) -> list[str]:
 
 def refusals_in_status(member: MemberProcess) -> list[str]:
     problems = member.kernel.status(member.clock())["problems"]
-    return sorted(text.split("'")[1] for text in problems if "Upgrade it to 0.7.0 first" in text)
+    return sorted(text.split("'")[1] for text in problems if "Upgrade it to 0.8.0 first" in text)
 
 
 def assert_all_work_together(world: World) -> None:
@@ -174,7 +174,7 @@ def test_an_old_member_cannot_stop_another_by_refusing_its_disk() -> None:
         name = stop_follower(world)
         refusal = (0, Refusal("disk-differs", "its data_dir was wiped"))
         kernel.peer_incarnation(name, 7)
-        kernel.peer_messages(name, [(0, Profile(1, True, tuple(known_features()))), refusal], 0)
+        kernel.peer_messages(name, [(0, Profile(1, True, tuple(TOO_OLD_FEATURES))), refusal], 0)
         kernel.peer_messages(name, [refusal], 0)  # a refusal that got through would raise `StartError`
         assert refusals_in_status(leader_of(world)) == [name]
 
