@@ -1,7 +1,7 @@
 """
 Repair a cluster whose members have diverged through the fault in 0.4.0, which made ids repeat after `exclude()`.
 
-The tests follow the procedure in docs/operate/maintenance.md, and run its scripts.
+The tests follow the procedure in CHANGELOG.md, and run its scripts.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from tests.support.harnesses.machine import LAYOUT
 from tests.support.programs import ROOT, until
 
 NAMES = ["a", "b", "c"]
-PAGE = (ROOT / "docs/operate/maintenance.md").read_text("utf-8")
+PAGE = (ROOT / "CHANGELOG.md").read_text("utf-8")
 LIST_EXCLUSIONS, NEWEST_ID_TIME = re.findall(r"^python - [^\n]*<<'END'\n(.*?)^END$", PAGE, re.M | re.S)
 
 
