@@ -16,12 +16,10 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from hashlib import sha256
 from typing import Any, Final
-from unittest.mock import patch
 
 from coordlib.config.model import Timing, Tuning
 from coordlib.errors import CoordError
 from coordlib.node.client.kernel import ClientKernel
-from coordlib.node.member.profiles import Profiles
 from coordlib.node.network.links import Links
 from coordlib.storage.base import DiskIdentity
 from coordlib.testing.disk import CrashNow, SimulatedFileSystem
@@ -290,7 +288,6 @@ class ScriptedCluster(ScriptedNetwork):
         segment_size_bytes: int = 64 * 1024,
         chunk_size_bytes: int = 256 * 1024,
         has_sessions: bool = False,
-        continues_tokens: bool = False,
     ) -> None:
         super().__init__(
             len(names),
@@ -320,19 +317,13 @@ class ScriptedCluster(ScriptedNetwork):
         self.allowed_counters: set[str] = set()  # exceptions to FORBIDDEN_COUNTERS
         self.unsynced_data = "lose"  # in a power cut: lose, keep or tear
         self.has_sessions = has_sessions
-        # Behave as in the middle of an upgrade, so that a log has only the entries that its script has caused.
-        self._upgrade = patch.object(
-            Profiles, "is_known_to_all", Profiles.is_known_to_all if continues_tokens else lambda *_: False
-        )
 
     def __enter__(self) -> ScriptedCluster:
         logger = logging.getLogger("coordlib")
         self._was_logger_disabled, logger.disabled = logger.disabled, True
-        self._upgrade.start()
         return self
 
     def __exit__(self, *details: object) -> None:
-        self._upgrade.stop()
         super().__exit__(*details)
         logging.getLogger("coordlib").disabled = self._was_logger_disabled
 

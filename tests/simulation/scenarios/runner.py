@@ -147,7 +147,7 @@ class ScenarioRunner(Assertions):
     # -- setup
 
     def do_nodes(self, words: list[str], options: dict[str, str]) -> None:
-        flags = {"sessions", "dated", "lease", "sealed", "unstarted"}
+        flags = {"sessions", "lease", "sealed", "unstarted"}
         names = [word for word in words if word not in flags]
         timing = Timing(
             session_ttl_ms=_milliseconds(options.get("ttl", "10s")),
@@ -161,7 +161,6 @@ class ScenarioRunner(Assertions):
             segment_size_bytes=int(options.get("segment", 64 * 1024)),
             chunk_size_bytes=int(options.get("chunk", 256 * 1024)),
             has_sessions="sessions" in words,
-            continues_tokens="dated" in words,
         )
         cluster.__enter__()
         self._cluster = cluster

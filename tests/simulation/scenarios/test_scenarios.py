@@ -25,10 +25,10 @@ def _failure_of(body: str) -> str:
 
 
 def test_a_failed_assertion_shows_line_values_and_state() -> None:
-    message = _failure_of("nodes n1 n2 n3 leader=n1\nappend n1\nassert committed n1 2\nsettle")
-    assert message.startswith("trial.txt:5: assert committed n1 2\n  commit index of n1: expected = 2, seen 1\n")
-    assert "n1    leader    1     n1    n1       1       1        1@1 2@1" in message
-    assert "in transit: n1 -> n3  append term=1 prev=1@1 commit=1 [2@1]" in message
+    message = _failure_of("nodes n1 n2 n3 leader=n1\nappend n1\nassert committed n1 4\nsettle")
+    assert message.startswith("trial.txt:5: assert committed n1 4\n  commit index of n1: expected = 4, seen 3\n")
+    assert "n1    leader    1     n1    n1       3       3        1..4@1" in message
+    assert "in transit: n1 -> n3  append term=1 prev=3@1 commit=3 [4@1]" in message
 
 
 @pytest.mark.parametrize(
