@@ -179,6 +179,7 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         self._connections_max = connections_max
         self._lost_error_class = lost
         self._has_connected = False
+        self._is_closed = False  # from `close` until the application begins another branch
         self._idle: IdleConnections[C] = IdleConnections(idle_max, self._close, IDLE_S_MAX)
 
     @abstractmethod
@@ -209,6 +210,7 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
 
     def close(self) -> None:
         """Close the idle connections. Connections that are in use by a branch stay open."""
+        self._is_closed = True
         self._idle.clear()
 
     def capacity(self) -> int:
@@ -240,6 +242,7 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
             return begin(connection, gtid, bqual, remaining_s)
 
         self.check_bqual(bqual)
+        self._is_closed = False
         release = self._branch_limit.get().acquire(remaining_s())
         try:
             branch = self._use_idle_or_new(begin_on, remaining_s, partial(begin_on, is_new=True))
@@ -273,6 +276,8 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
             return self._use_idle_or_new(work_with_timeout, lambda: deadline - time.monotonic())
         finally:
             release()
+            if self._is_closed:  # recovery runs until its cluster object is closed, and must not refill the pool
+                self._idle.clear()
 
     def _use_idle_or_new(
         self, use: Callable[[C], T], remaining_s: Callable[[], float], use_new: Callable[[C], T] | None = None

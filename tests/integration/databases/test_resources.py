@@ -19,7 +19,16 @@ from coordlib.txn.branches import (
     Vote,
 )
 from coordlib.txn.gtid import cluster_tag
-from tests.support.databases import INSERT, AnyDatabase, Clock, Postgres, branch_arguments, retry_while_busy, sql
+from tests.support.databases import (
+    CLUSTER,
+    INSERT,
+    AnyDatabase,
+    Clock,
+    Postgres,
+    branch_arguments,
+    retry_while_busy,
+    sql,
+)
 
 
 @pytest.mark.parametrize(("end", "rows"), [("commit", ["a"]), ("rollback", [])])
@@ -90,6 +99,24 @@ def test_an_idle_connection_that_the_server_closed_is_replaced(db: AnyDatabase) 
     db.disconnect(session)
     db.written().commit_one_phase()
     assert db.rows() == ["a"]
+
+
+def test_recovery_leaves_no_connection_open_in_a_resource_that_has_been_closed(db: AnyDatabase) -> None:
+    opened = []
+
+    def connect():
+        opened.append(db.connect())
+        return opened[-1]
+
+    resource = db.stack.enter_context(contextlib.closing(type(db.make())("orders", connect=connect, is_durable=False)))
+    resource.open(CLUSTER)
+    resource.close()
+    assert resource.prepared() == []
+    assert [bool(each.closed if isinstance(db, Postgres) else not each.open) for each in opened] == [True]
+    for _ in range(2):  # if the application uses the resource again, its connections are reused as before
+        db.begin(resource).rollback()
+        resource.prepared()
+    assert len(opened) == 2
 
 
 def test_a_branch_that_loses_its_connection_votes_no(db: AnyDatabase) -> None:
