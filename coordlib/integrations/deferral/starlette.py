@@ -54,7 +54,7 @@ log = logging.getLogger("coordlib")
 
 TASKS: Final = PatchSet(STARLETTE, When.TRANSACTION)
 UPLOADS: Final = PrivateName(
-    Library("FastAPI", "0.168 to 0.171"),
+    Library("FastAPI", "0.168 to 0.173"),
     "fastapi.middleware.asyncexitstack",
     "scope.fastapi_middleware_astack",
     "Closes the uploaded files, which have to stay open for a task that runs after its request.",

@@ -24,7 +24,7 @@ from coordlib.system.shutdown import stop_handlers, wait_for_outcomes
 
 __all__ = ["H11", "HTTPTOOLS", "SHUTDOWN", "ZTTP", "ZTTP_H2"]
 
-UVICORN: Final = Library("uvicorn", "0.58 to 0.59")
+UVICORN: Final = Library("uvicorn", "0.58 to 1.0")
 SHUTDOWN: Final = PatchSet(UVICORN, When.CALLEE)
 SIGNALS: Final = PrivateName(
     UVICORN, "uvicorn", "Server._captured_signals", "Shows whether the process is about to die.", is_essential=False
