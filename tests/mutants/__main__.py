@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import random
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -17,8 +16,9 @@ from functools import cache
 from pathlib import Path
 from time import monotonic
 
+import coordlib
 from tests.mutants.bugs import AREAS, MUTANTS
-from tests.mutants.mutant import Mutant, Seeds
+from tests.mutants.mutant import Mutant, Seeds, sample_of
 from tests.mutants.worker import Finding
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -84,15 +84,14 @@ def main() -> int:
     """Plant the selected bugs one at a time, and return exit status 0 if each was detected or skipped."""
     parser = argparse.ArgumentParser(prog="python -m tests.mutants", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"a bug's name, or an area: {', '.join(AREAS)}")
-    parser.add_argument("--sample", type=int, metavar="COUNT", help="plant a random sample of COUNT bugs")
-    parser.add_argument("--key", help="the seed for --sample, such as a commit hash (default: random)")
+    parser.add_argument("--sample", type=int, metavar="COUNT", help="plant only this version's sample of COUNT bugs")
     parser.add_argument("--jobs", type=int, default=2)
     options = parser.parse_args()
     if unknown := set(options.names) - MUTANTS.keys() - AREAS.keys():
         parser.error(f"unknown bugs or areas: {', '.join(sorted(unknown))}")
     mutants = [one for name in options.names or AREAS for one in AREAS.get(name) or [MUTANTS[name]]]
     if options.sample:
-        mutants = random.Random(options.key).sample(mutants, min(options.sample, len(mutants)))
+        mutants = sample_of(mutants, options.sample, coordlib.__version__)
     with ThreadPoolExecutor(options.jobs) as pool:
         verdicts = list(pool.map(_report, mutants))
     sys.stdout.write(f"{verdicts.count(Verdict.FOUND)} of {len(mutants)} bugs were found\n")

@@ -2,10 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import hashlib
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-__all__ = ["Edit", "Mutant", "Seeds", "integration_test", "scenario", "unit_test"]
+__all__ = ["Edit", "Mutant", "Seeds", "integration_test", "sample_of", "scenario", "unit_test"]
+
+# These tests meet a bug through the random choices of a fixed seed, which an unrelated change can alter.
+SEEDED_TESTS = (
+    "tests/simulation/test_",
+    "tests/unit/ids/test_shared_leases.py",
+    "tests/unit/machine/test_agreement.py",
+    "tests/unit/storage/test_crash.py",
+    "tests/unit/storage/test_events.py",
+)
 
 
 class Edit(NamedTuple):
@@ -46,6 +56,21 @@ class Mutant(NamedTuple):
     bug: str
     found_by: Seeds | str
     edits: Sequence[Edit]
+
+    @property
+    def depends_on_seed(self) -> bool:
+        return isinstance(self.found_by, Seeds) or self.found_by.startswith(SEEDED_TESTS)
+
+
+def sample_of(mutants: Iterable[Mutant], count: int, version: str) -> list[Mutant]:
+    """
+    Return the `count` bugs that CI plants in a version of coordlib.
+
+    The sample must not fail a change that has nothing to do with it. So it has no bug that depends on a seed, and it
+    stays the same within a version, except that a new bug may displace one other.
+    """
+    candidates = [mutant for mutant in mutants if not mutant.depends_on_seed]
+    return sorted(candidates, key=lambda mutant: hashlib.sha256(f"{version} {mutant.name}".encode()).digest())[:count]
 
 
 def scenario(name: str) -> str:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.mutants.bugs import AREAS, MUTANTS
-from tests.mutants.mutant import Edit, Mutant, Seeds
+from tests.mutants.mutant import Edit, Mutant, Seeds, sample_of
 from tests.mutants.patching import HIT, PatchError, prepare
 from tests.mutants.worker import Finding
 
@@ -27,14 +27,23 @@ def test_bugs_refer_only_to_tests_that_exist() -> None:
     """
     Catch a renamed test immediately.
 
-    Each CI run plants only some of the bugs. Without this check, an outdated test name could go unnoticed until it
-    failed the build of an unrelated commit.
+    CI plants only some of the bugs. Without this check, an outdated test name could go unnoticed until a release.
     """
     tests = {mutant.found_by for mutant in MUTANTS.values() if isinstance(mutant.found_by, str)}
     files = sorted({test.partition("::")[0] for test in tests})
     command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", "-p", "no:cacheprovider", *files]
     lines = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.splitlines()
     assert tests - {*lines, *(line.partition("[")[0] for line in lines)} == set()
+
+
+def test_the_sample_changes_only_with_the_version_and_depends_on_no_seed() -> None:
+    sample = sample_of(MUTANTS.values(), 10, "1.0.0")
+    assert len(sample) == 10
+    assert sample != sample_of(MUTANTS.values(), 10, "1.1.0")
+    removed = next(mutant for mutant in MUTANTS.values() if mutant not in sample)
+    assert sample == sample_of([mutant for mutant in reversed(MUTANTS.values()) if mutant is not removed], 10, "1.0.0")
+    for mutant in sample_of(MUTANTS.values(), len(MUTANTS), "1.0.0"):
+        assert isinstance(mutant.found_by, str) and "test_web_services" not in mutant.found_by
 
 
 @pytest.mark.parametrize(
