@@ -43,8 +43,12 @@ __all__ = ["Outcome", "main", "run_seeds"]
 
 logging.getLogger("coordlib").addHandler(logging.NullHandler())  # silence the log messages about simulated faults
 
-MARKS_FROM_SEEDS = 100
-"""A campaign with at least this many seeds must reach every situation in `MARKS`."""
+MARKS_FROM_SEEDS = 500
+"""
+A campaign with at least this many seeds, such as that of a release, must reach every situation in `MARKS`.
+
+Whether a smaller one reaches the rare situations is a matter of luck.
+"""
 UNKNOWN_SHARE_MAX = 0.01
 SHRUNK_MAX = 3
 LIMIT_SECONDS = 300.0
