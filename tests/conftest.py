@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -27,7 +28,9 @@ from tests.support.command_line import Members, start_members
 from tests.support.database_servers import WITHOUT_FSYNC, running
 from tests.support.etcd import servers
 from tests.support.platforms import install_command
+from tests.support.settings import clean_environment
 
+pytest_plugins = ["tests.support.leaks"]
 pytest.register_assert_rewrite("tests.support.conformance")
 
 # Generate the same examples in every run. Disable Hypothesis's time limits, because the machine may be busy.
@@ -55,15 +58,11 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         terminalreporter.write_line(f"{others} skipped for other reasons: ARGS=-rs lists them")
 
 
-@pytest.fixture(scope="module", autouse=True)
-def small_heap() -> None:
-    """
-    Keep garbage collections short by excluding the objects that earlier test modules created.
-
-    A long collection would pause every node that runs in this process.
-    """
-    gc.collect()
-    gc.freeze()
+@pytest.fixture(scope="session", autouse=True)
+def environment_of_tests() -> Iterator[None]:
+    """Remove the developer's own settings from the environment, and give transactions a generous timeout."""
+    with patch.dict(os.environ, clean_environment(), clear=True):
+        yield
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -207,11 +206,22 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         help="run only the quick suite, the rest, or a sample of the rest; see tests/support/suites.py",
     )
     parser.addoption(
+        "--changed-since",
+        metavar="COMMIT",
+        help="add to the sample all tests that the changes since this commit are likely to break",
+    )
+    parser.addoption(
         "--cells",
         default="sample",
         choices=["sample", "main", "all", "local", "members", "etcd", "shards", "aged"],
         help="which combinations of API and backend the contract suite runs on; see tests/contract/conftest.py",
     )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Refuse an unknown commit before any worker has started."""
+    if commit := config.getoption("--changed-since"):
+        suites.affected_modules(commit)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -230,4 +240,4 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
     elif suite == "rest":
         items[:] = [item for item in items if not suites.is_quick(item)]
     elif suite == "sample":
-        items[:] = suites.sample_of([item for item in items if not suites.is_quick(item)])
+        items[:] = suites.sample_of([item for item in items if not suites.is_quick(item)], config)

@@ -20,8 +20,9 @@ each test runs on it with only one API.
 - A test without the `cluster` fixture creates its own clusters, processes or simulation, and runs once.
 
 By default, each test runs once on the local backend, and also in a fixed sample of its other cells, which never
-includes `aged`. `--cells main` adds the other API on `local`, and one API on `members`. `--cells all` runs every cell.
-With these two, the cells outside the sample count as slow tests. `--cells etcd` runs the cells of one backend.
+includes `aged`. `--cells all` runs every cell. `--cells main` adds only the other API on `local`, and one API on
+`members`, except in the modules that `--changed-since` selects. With these two, the cells outside the sample count as
+slow tests. `--cells etcd` runs the cells of one backend.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from typing import Any, NamedTuple
 import pytest
 
 import coordlib
-from tests.support import aged
+from tests.support import aged, suites
 from tests.support.backends import BACKENDS
 from tests.support.blocking_adapter import BlockingAdapter
 
@@ -70,7 +71,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if wanted == "sample":
         parameters = [pytest.param(cell) for cell in sample]
     elif wanted in ("main", "all"):
-        if wanted == "main":
+        if wanted == "main" and not suites.is_affected(metafunc.definition.path, metafunc.config):
             main = [*sample, Cell(apis[-1], "local"), Cell(apis[0], "members")]
             cells = [cell for cell in cells if cell in main]
         parameters = [pytest.param(cell, marks=[] if cell in sample else [pytest.mark.slow]) for cell in cells]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import socket
 from collections.abc import Iterator
 from pathlib import Path
@@ -75,10 +74,3 @@ def cli_members(tmp_path: Path) -> Iterator[Members]:
     members = start_members(["a", "b", "c"], tmp_path)
     yield members
     members.discard()
-
-
-@pytest.fixture
-def clean_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Remove the developer's own COORDLIB_* variables from the environment."""
-    for name in [name for name in os.environ if name.startswith("COORDLIB_")]:
-        monkeypatch.delenv(name)

@@ -27,7 +27,12 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "framework" in metafunc.fixturenames:
         count = None if metafunc.config.getoption("--all-frameworks") else 1
         cells = [
-            pytest.param(command, framework, id=f"{name}-{framework}".replace(" ", "_"))
+            pytest.param(
+                command,
+                framework,
+                id=f"{name}-{framework}".replace(" ", "_"),
+                marks=[pytest.mark.uwsgi] if "uWSGI" in name else [],
+            )
             for name, command, frameworks in SETUPS
             for framework in frameworks.split(", ")[:count]
         ]
@@ -88,7 +93,7 @@ def test_a_server_survives_a_kill_and_a_reload_and_stops_gracefully(
     assert len({visit.number for visit in server.visits}) == len(server.visits)
     assert len({visit.id for visit in server.visits}) == len(server.visits)
 
-    with client.transaction(timeout=60):
+    with client.transaction():
         voter = server.add_note()
         server.process.terminate()
         until(lambda: all(map(has_ended, workers - {voter})))

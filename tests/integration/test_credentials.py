@@ -23,8 +23,6 @@ from coordlib.cli.app import main
 from coordlib.machine.commands import KeyRole
 from coordlib.wire.keys import Claims, ClusterKeys, generate_secret
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
-
 # They are random, because reports also quote the source code.
 SECRET = generate_secret(os.urandom)
 OLD_SECRET = generate_secret(os.urandom)

@@ -23,6 +23,7 @@ from coordlib.testing.ports import free_port
 from tests.support.clusters import SECRET
 from tests.support.platforms import needs_linux
 from tests.support.programs import ROOT, has_ended, pause, until
+from tests.support.settings import clean_environment
 
 IMITATES_WINDOWS = needs_linux("the imitation of Windows")
 
@@ -54,7 +55,7 @@ async def use_async(unstarted):
 
 def run(platform: str, folder: Path, *arguments: str, **settings: str) -> str:
     """Run Python with `arguments` and return its output. The process and its children emulate `platform`."""
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("COORDLIB_")}
+    environment = clean_environment()
     environment.update({f"COORDLIB_{name.upper()}": value for name, value in settings.items()})
     environment["PYTHONPATH"] = os.pathsep.join(map(str, (ROOT, ROOT / "transports")))
     environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
@@ -181,7 +182,7 @@ def test_services_and_settings_work():
     web.host_services()
     with coordlib.connect(transaction_timeout=500) as worker, worker.transaction() as tx:
         assert worker.service("stock").reserve() == "reserved"
-        assert tx.remaining() > 5
+        assert tx.remaining() > 60
 
 def test_another_cluster_is_not_replaced():
     with pytest.raises(coordlib.ConfigError, match="WSL"):

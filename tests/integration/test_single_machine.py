@@ -15,7 +15,7 @@ from tests.support.clusters import SECRET
 from tests.support.command_line import CommandLine
 from tests.support.programs import Program, has_ended, host_of, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
+pytestmark = pytest.mark.slow
 
 WORK = """
 import signal

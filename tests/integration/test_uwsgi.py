@@ -14,7 +14,7 @@ import pytest
 from tests.support.application_servers import find_server
 from tests.support.programs import ROOT, until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.uwsgi]
 
 PRELUDE = """
 import logging, pathlib, uwsgi, coordlib

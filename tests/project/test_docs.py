@@ -97,8 +97,6 @@ def conninfo(postgresql_server: PostgreSQLServer, monkeypatch: pytest.MonkeyPatc
 @pytest.fixture
 def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Change to an empty working directory, and set the environment variables for a single-member cluster."""
-    for name in [name for name in os.environ if name.startswith("COORDLIB_")]:
-        monkeypatch.delenv(name)
     members = f"a=tcp://127.0.0.1:{free_port()}"
     settings = {"CLUSTER": "shop", "NODE": "a", "MEMBERS": members, "SECRET": SECRET, "DATA_DIR": "data"}
     for name, value in settings.items():
@@ -204,10 +202,8 @@ def test_the_redis_and_etcd_examples_in_the_migration_guide_run(system: str, req
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("project")
-@pytest.mark.parametrize("library", ["Dask", "Ray", "joblib"])
+@pytest.mark.parametrize("library", ["Dask", pytest.param("Ray", marks=pytest.mark.ray), "joblib"])
 def test_the_tasks_in_the_ids_guide_mint_distinct_ids(library: str) -> None:
-    if importlib.util.find_spec(library.lower()) is None:
-        pytest.skip(f"{library} is not installed: `make test-all` installs it if it supports this Python")
     Path("shop").mkdir()
     Path("shop/ids.py").write_text(_block("ids", "# shop/ids.py"), "utf-8")
     Path("main.py").write_text(ID_TASKS.get(library) or _block("ids", "# With Dask"), "utf-8")

@@ -16,13 +16,14 @@ import coordlib
 from examples import scheduler
 from tests.support.command_line import Members
 from tests.support.programs import until
+from tests.support.settings import clean_environment
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples"
 
 
 def environment(**values: str) -> dict[str, str]:
-    inherited = {k: v for k, v in os.environ.items() if not k.startswith("COORDLIB_")}
+    inherited = clean_environment()
     paths = [str(ROOT), str(ROOT / "transports"), *filter(None, [os.environ.get("PYTHONPATH")])]
     return {**inherited, "PYTHONPATH": os.pathsep.join(paths), **values}
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import socket
 import subprocess
@@ -22,6 +21,7 @@ from coordlib.testing.ports import free_port
 from examples.shop.programs import Broker
 from tests.support.database_servers import running
 from tests.support.programs import until
+from tests.support.settings import clean_environment
 
 pytestmark = pytest.mark.slow
 
@@ -148,7 +148,7 @@ class Laptop:
         self.server = server
         self.directory = directory
         self.ports = {"8000": free_port(), "8001": free_port()}
-        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("COORDLIB_")} | {
+        self.environment = clean_environment() | {
             "BILLING": f"http://127.0.0.1:{self.ports['8001']}",
             "CELERY_BROKER_URL": "memory://",
             "COORDLIB_LOCAL_DIR": str(directory / ".coordlib"),

@@ -29,6 +29,7 @@ from coordlib.contrib.httpx import Transport
 from coordlib.testing.ports import free_port
 from tests.support.clusters import SECRET
 from tests.support.programs import ROOT, has_ended, host_of, until
+from tests.support.settings import clean_environment
 
 GUIDE = (ROOT / "docs/guide/frameworks.md").read_text("utf-8")
 FILES = dict(re.findall(r"^```\w+\n# (?:In )?([\w/.]+\.(?:py|ini))\b.*?\n(.*?)^```$", GUIDE, re.M | re.S))
@@ -216,7 +217,7 @@ def find_server(name: str) -> str:
     program = Path(sys.executable).with_name(name)
     if not program.exists():
         end = pytest.fail if os.environ.get("REQUIRE_DATABASES") == "1" else pytest.skip
-        end(f"{name} is not installed: make .venv/.group-test-servers")
+        end(f"{name} is not installed: make servers")
     return str(program)
 
 
@@ -267,7 +268,7 @@ class Server(ABC):
         self.client = coordlib.connect(endpoint, cluster="shop", secret=SECRET, start_timeout=60, request_timeout=60)
         self.visits: list[Visit] = []
         self._environment = {
-            **{name: value for name, value in os.environ.items() if not name.startswith(("COORDLIB_", "DJANGO_"))},
+            **{name: value for name, value in clean_environment().items() if not name.startswith("DJANGO_")},
             "PYTHONPATH": os.pathsep.join(map(str, (ROOT, ROOT / "transports", directory))),
             "CONNINFO": conninfo,
             "DATABASE_URL": "postgresql+psycopg:///?" + urlencode(psycopg.conninfo.conninfo_to_dict(conninfo)),

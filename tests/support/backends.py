@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import itertools
 import shutil
 from collections.abc import Callable, Iterator
@@ -16,6 +15,7 @@ import coordlib
 from coordlib.sharding import shard_of, tag_of
 from tests.support.aged import old_disk
 from tests.support.clusters import SECRET, ThreeMembers
+from tests.support.settings import TRANSACTION_TIMEOUT
 
 ClusterClass = type[coordlib.Cluster] | type[coordlib.AsyncCluster]
 SHARDS = 4
@@ -44,7 +44,9 @@ def members(kind: ClusterClass, request: pytest.FixtureRequest) -> Iterator[Any]
 def etcd(kind: ClusterClass, request: pytest.FixtureRequest) -> Iterator[Any]:
     """Yield a single member that keeps its log in three real etcd servers."""
     url = request.getfixturevalue("etcd_url")
-    cluster = kind("etcd", node="local", log=url, secret=SECRET, isolation="thread")
+    cluster = kind(
+        "etcd", node="local", log=url, secret=SECRET, isolation="thread", transaction_timeout=TRANSACTION_TIMEOUT
+    )
     # This member has no data_dir. Give it a journal directory, so that hosted services need not specify their own.
     cluster._node.journal_directory = str(request.getfixturevalue("tmp_path_factory").mktemp("journal"))
     yield cluster
@@ -67,7 +69,6 @@ def shards(kind: ClusterClass, request: pytest.FixtureRequest) -> Iterator[Any]:
 @contextmanager
 def aged(kind: ClusterClass, request: pytest.FixtureRequest) -> Iterator[Any]:
     """Yield an in-process cluster that is old and full, and restarts from a snapshot. See `tests/support/aged.py`."""
-    gc.collect()  # the clusters of earlier tests are large, and would otherwise pile up
     with old_disk():
         cluster = kind.local()
     yield cluster

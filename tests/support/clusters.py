@@ -29,6 +29,7 @@ from coordlib.testing.ports import free_endpoints, free_port
 from coordlib.wire.keys import generate_secret
 from coordlib.wire.messages import RequestKind
 from tests.support.programs import until
+from tests.support.settings import TRANSACTION_TIMEOUT, VARIABLES
 
 SECRET = generate_secret(bytes)
 OTHER_SECRET = generate_secret(lambda size: b"x" * size)
@@ -40,7 +41,8 @@ LOCAL_OWNER = f"local.{os.getpid()}"
 def single_member(directory: Path | None, **changes: Any) -> dict[str, Any]:
     """Return the `Cluster` arguments for a single-member cluster on a free port."""
     members = free_endpoints(["n1"])
-    return {"cluster": "shop", "node": "n1", "members": members, "secret": SECRET, "data_dir": directory, **changes}
+    arguments = {"cluster": "shop", "node": "n1", "members": members, "secret": SECRET, "data_dir": directory}
+    return {**arguments, "transaction_timeout": TRANSACTION_TIMEOUT, **changes}
 
 
 def environment_of(directory: Path) -> dict[str, str]:
@@ -51,6 +53,7 @@ def environment_of(directory: Path) -> dict[str, str]:
         "COORDLIB_MEMBERS": f"n1=tcp://127.0.0.1:{free_port()}",
         "COORDLIB_SECRET": SECRET,
         "COORDLIB_DATA_DIR": str(directory),
+        **VARIABLES,
     }
 
 
@@ -143,7 +146,12 @@ class ThreeMembers:
 
     def __init__(self, directory: Path, **settings: Any) -> None:
         self.directory = directory
-        self.settings = {"isolation": "thread", "election_timeout": LONG_ELECTION_TIMEOUT, **settings}
+        self.settings = {
+            "isolation": "thread",
+            "election_timeout": LONG_ELECTION_TIMEOUT,
+            "transaction_timeout": TRANSACTION_TIMEOUT,
+            **settings,
+        }
         self.members: dict[str, str] = {}
         self.nodes: dict[str, coordlib.Cluster] = {}
 

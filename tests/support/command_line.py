@@ -15,6 +15,7 @@ from coordlib import Cluster
 from coordlib.cli.app import main
 from coordlib.testing.ports import free_endpoints
 from tests.support.clusters import LONG_ELECTION_TIMEOUT, SECRET, elect, no_handover
+from tests.support.settings import TRANSACTION_TIMEOUT, VARIABLES
 
 
 def free_endpoint() -> str:
@@ -42,6 +43,7 @@ class Members:
             shards=self.shards,
             isolation="thread",
             election_timeout=LONG_ELECTION_TIMEOUT,
+            transaction_timeout=TRANSACTION_TIMEOUT,
         )
 
     def start(self, names: list[str]) -> None:
@@ -73,6 +75,7 @@ class Members:
             "COORDLIB_MEMBERS": ",".join(f"{name}={endpoint}" for name, endpoint in self.endpoints.items()),
             "COORDLIB_SECRET": self.secret,
             "COORDLIB_SHARDS": str(self.shards),
+            **VARIABLES,
         }
 
 

@@ -207,7 +207,7 @@ def post(caller: Any, name: str, *, is_joined: bool) -> None:
     os.chdir(tempfile.mkdtemp(dir=Path(__file__).parent))
     os.makedirs("tree/branch")
     Path("file").touch()
-    with cluster.transaction(timeout=60) if is_joined else nullcontext():
+    with cluster.transaction() if is_joined else nullcontext():
         call = Origins(URL).export("POST", URL)
         with coordlib.independent():
             response = caller.post(f"{URL}/{name}", headers={HEADER: call.header} if call else {})

@@ -62,7 +62,7 @@ class Application:
     @contextmanager
     def committing(self) -> Iterator[coordlib.Transaction]:
         """Run the block in a transaction that commits in two phases."""
-        with self.cluster.transaction(timeout=60) as tx:
+        with self.cluster.transaction() as tx:
             self.cluster.map("m")["k"] = 1
             yield tx
 

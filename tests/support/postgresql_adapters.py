@@ -37,7 +37,7 @@ def transactions_through(
         with closing(resource):
             async with coordlib.AsyncCluster.local() as async_cluster:
                 async_cluster.resource(resource)
-                async with async_cluster.transaction(timeout=20) as tx:
+                async with async_cluster.transaction() as tx:
                     await (await tx.enlist(resource)).execute(statement)
                     if is_two_phase:
                         await async_cluster.map("m").put("k", 1)
@@ -66,7 +66,7 @@ def transactions_through(
         resource = postgres.register(cluster, postgres.make(host=str(host)))
 
     def transact(statement: str, *, is_two_phase: bool) -> None:
-        with cluster.transaction(timeout=20) as tx:
+        with cluster.transaction() as tx:
             if adapter == "django":
                 sql(connections["default"], statement)
             else:

@@ -17,6 +17,8 @@ from typing import Self
 
 import psutil
 
+from tests.support.settings import clean_environment
+
 ROOT = Path(__file__).resolve().parents[2]
 PRELUDE = "import os, sys, time, coordlib; cluster = coordlib.Cluster.from_env()\n"
 
@@ -41,12 +43,11 @@ class Program:
     """
 
     def __init__(self, code: str, environment: Mapping[str, str]) -> None:
-        inherited = {name: value for name, value in os.environ.items() if not name.startswith("COORDLIB_")}
         self.process = subprocess.Popen(
             [sys.executable, "-W", "ignore", "-c", PRELUDE + code],
             stdout=subprocess.PIPE,
             text=True,
-            env={**inherited, "PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'transports'}", **environment},
+            env={**clean_environment(), "PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'transports'}", **environment},
         )
 
     def line(self) -> str:

@@ -47,7 +47,7 @@ def take_concurrently(cluster: coordlib.Cluster, take: Callable[[Sequence[int]],
         chooser, taken = random.Random(worker), []
         for _ in range(6):
             items, kind = chooser.sample(ITEMS, 2), chooser.choice(["plain", "committing", "aborting"])
-            with suppress(CallerAborts), nullcontext() if kind == "plain" else cluster.transaction(timeout=60):
+            with suppress(CallerAborts), nullcontext() if kind == "plain" else cluster.transaction():
                 take(items)({}) if kind == "plain" else call(cluster, take(items))
                 if kind == "aborting":
                     raise CallerAborts

@@ -6,17 +6,20 @@ packages. It consists of the modules in `QUICK_MODULES`, without their slow test
 databases and drivers, plus the `QUICK_TESTS`. It imports no other test module. If it skipped the tests whose packages
 are missing instead, what it covers would depend on what had been installed before.
 
-The sample has the contract suite's tests in all cells that `--cells` selects, the `WHOLE_MODULES`, and a share of every
-other module. It does not vary between commits, so that a fault which it has missed does not fail an unrelated change.
+The sample has the `WHOLE_MODULES`, and a share of every other module. It does not vary between commits, so that a fault
+which it has missed does not fail an unrelated change. With `--changed-since COMMIT`, it also has all tests of the
+modules that the changes since that commit are likely to break.
 """
 
 from __future__ import annotations
 
 import math
+import subprocess
 import zlib
 from collections import defaultdict
 from collections.abc import Sequence
 from fnmatch import fnmatch
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -93,8 +96,27 @@ WHOLE_MODULES = (
     "integration/databases/test_sqlalchemy.py",
     "integration/databases/test_transactions.py",
     "mutants/test_mutants.py",
+    "project/test_ci.py",
+    "project/test_patch_targets.py",
 )
 SAMPLE_ONE_IN = 8
+
+# A change to one of the `ADAPTERS` is likely to break the `ADAPTER_MODULES`.
+ADAPTERS = (
+    "coordlib/contrib/*",
+    "coordlib/databases/*",
+    "coordlib/frameworks.py",
+    "coordlib/integrations/*",
+    "coordlib/patches/*",
+    "coordlib/sql/*",
+)
+ADAPTER_MODULES = (
+    "integration/databases/*",
+    "integration/effects/*",
+    "integration/test_patches.py",
+    "integration/web/*",
+    "unit/databases/*",
+)
 
 
 def _module_of(path: Path) -> str:
@@ -130,16 +152,40 @@ def _is_for_another_database(test: pytest.Function) -> bool:
     return not names.isdisjoint(OTHER_DATABASES)
 
 
-def sample_of(tests: Sequence[pytest.Function]) -> list[pytest.Function]:
+@cache
+def affected_modules(commit: str, root: Path = TESTS.parent) -> tuple[str, ...]:
+    """Return patterns for the test modules that the changes since `commit`, committed or not, are likely to break."""
+
+    def files_from_git(*arguments: str) -> list[str]:
+        done = subprocess.run(["git", *arguments], cwd=root, capture_output=True, text=True, check=False)
+        if done.returncode:
+            raise pytest.UsageError(f"cannot list the changes since {commit!r}: {done.stderr.strip()}")
+        return done.stdout.splitlines()
+
+    changed = files_from_git("diff", "--name-only", "--no-renames", commit, "--")
+    changed += files_from_git("ls-files", "--others", "--exclude-standard")
+    modules = [path.removeprefix("tests/") for path in changed if Path(path).full_match("tests/**/test_*.py")]
+    if any(_matches(path, ADAPTERS) for path in changed):
+        modules += ADAPTER_MODULES
+    return tuple(modules)
+
+
+def is_affected(path: Path, config: pytest.Config) -> bool:
+    """Return True if `--changed-since` asks for all tests of the module at `path`."""
+    commit = config.getoption("--changed-since")
+    return commit is not None and _matches(_module_of(path), affected_modules(commit))
+
+
+def sample_of(tests: Sequence[pytest.Function], config: pytest.Config) -> list[pytest.Function]:
     """Return the tests that are in the sample, in their original order. Every module contributes at least one."""
-    chosen: set[pytest.Function] = set()
-    others: defaultdict[Path, list[pytest.Function]] = defaultdict(list)
+    modules: defaultdict[Path, list[pytest.Function]] = defaultdict(list)
     for test in tests:
-        if "cell" in test.fixturenames or _matches(_module_of(test.path), WHOLE_MODULES):
-            chosen.add(test)
+        modules[test.path].append(test)
+    chosen: set[pytest.Function] = set()
+    for path, candidates in modules.items():
+        if _matches(_module_of(path), WHOLE_MODULES) or is_affected(path, config):
+            chosen.update(candidates)
         else:
-            others[test.path].append(test)
-    for candidates in others.values():
-        candidates.sort(key=lambda test: zlib.crc32(test.name.encode()))
-        chosen.update(candidates[: math.ceil(len(candidates) / SAMPLE_ONE_IN)])
+            candidates.sort(key=lambda test: zlib.crc32(test.name.encode()))
+            chosen.update(candidates[: math.ceil(len(candidates) / SAMPLE_ONE_IN)])
     return [test for test in tests if test in chosen]

@@ -190,7 +190,7 @@ def autocommit_recount(_: Any) -> None:
 @view
 @transaction.non_atomic_requests  # type: ignore[untyped-decorator]
 def own_transaction(_: Any) -> None:
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         bins.get(pk=1).save()
 
 
@@ -439,7 +439,7 @@ def main() -> None:
         with checking("fastapi", name):
             call_api(name, {})
     for name in ("identity_map", "unexpired", "two_sessions"):
-        with checking("joined", name), cluster.transaction(timeout=60), cluster.export_transaction("POST") as call:
+        with checking("joined", name), cluster.transaction(), cluster.export_transaction("POST") as call:
             call.receive(call_api(name, {"Coordlib-Transaction": call.header}).headers["Coordlib-Vote"])
     cluster.close()
     json.dump(results, sys.stdout)

@@ -20,7 +20,7 @@ from tests.support.databases import INSERT, Postgres
 from tests.support.resources import run_recovery
 
 ORIGIN = "http://inventory"
-LONG = 60.0  # a transaction timeout, in seconds, that tests should never reach
+LONG = 60.0  # a timeout, in seconds, that tests should never reach
 
 
 class Undo(Exception):
@@ -45,7 +45,7 @@ class Shop:
     def plain_app(self, environ: dict[str, Any], start_response: Any) -> Iterable[bytes]:
         self.requests.append(environ)
         _, name, status = environ["PATH_INFO"].encode("latin-1").decode().split("/")
-        with self.cluster.transaction(timeout=LONG) as tx:
+        with self.cluster.transaction() as tx:
             connection = tx.enlist(self.database)
             connection.execute(*(("SELECT 1",) if name == "nothing" else (INSERT, [name])))
             self.also(tx)
@@ -57,7 +57,7 @@ class Shop:
         return httpx.Client(base_url=ORIGIN, transport=transport, follow_redirects=True)
 
     def transaction(self) -> coordlib.Transaction:
-        return self.cluster.transaction(timeout=LONG)
+        return self.cluster.transaction()
 
     def forget_prepared_branches(self) -> None:
         """

@@ -26,7 +26,7 @@ def test_a_transactional_function_is_still_retried() -> None:
     stock = cluster.map("stock")
     stock["pears"] = 1
 
-    @cluster.transactional(timeout=60)
+    @cluster.transactional
     def restock() -> Any:
         count = stock["pears"]
         if count == 1:
@@ -69,12 +69,12 @@ def test_work_in_progress_can_call_a_service_that_only_its_own_process_hosts() -
         with cluster.lock("job"):
             cluster.close(timeout=None, wait=False)
             assert cluster.service("prices").look_up() == 7
-            with cluster.transaction(timeout=60):
+            with cluster.transaction():
                 assert cluster.service("prices").look_up() == 7
 
 
 def test_a_holder_in_a_new_session_is_asked_to_stop_too() -> None:
-    with coordlib.local() as cluster, cluster.transaction(timeout=60), coordlib.independent():
+    with coordlib.local() as cluster, cluster.transaction(), coordlib.independent():
         cluster.close(timeout=None, wait=False)
         lose_session(cluster)
         with cluster.lock("a") as grant:
@@ -124,7 +124,7 @@ def test_run_returns_only_after_the_work_of_other_tasks() -> None:
         async with coordlib.AsyncCluster.local() as cluster:
             group = cluster.consumer_group("receipts", {"Paid": print})
             running = asyncio.create_task(group.run())
-            async with cluster.transaction(timeout=60):
+            async with cluster.transaction():
                 await cluster.close(timeout=None, wait=False)
                 await asyncio.to_thread(until, lambda: isinstance(group.error, ClusterClosed))
                 await cluster.map("orders").get("o-1")
@@ -211,7 +211,7 @@ def running_handler(cluster: coordlib.Cluster) -> Iterator[None]:
 
 
 def write_in_transaction(cluster: coordlib.Cluster) -> None:
-    with cluster.transaction(timeout=60), cluster.lock("invoices"):
+    with cluster.transaction(), cluster.lock("invoices"):
         cluster.map("invoices")["a"] = "sent"
 
 
@@ -237,7 +237,7 @@ def test_a_pool_can_work_only_until_the_earlier_work_has_finished(job: Callable[
         with cluster.lock("billing"):
             cluster.close(timeout=None, wait=False)
             pool.submit(job, cluster).result()
-            other.submit(admitted.enter_context, cluster.transaction(timeout=60)).result()
+            other.submit(admitted.enter_context, cluster.transaction()).result()
             other.submit(admitted.enter_context, cluster.lock("invoices")).result()
             other.submit(lambda: cluster.service("prices").look_up()).result()
         with pytest.raises(ClusterClosed, match="no new work"):
@@ -265,7 +265,7 @@ def test_a_lock_block_that_begins_while_a_handler_is_finishing_keeps_its_pool() 
                 cluster.close(timeout=None, wait=False)
                 block.enter_context(cluster.lock("billing"))
             pool.submit(write_in_transaction, cluster).result()
-            other.submit(admitted.enter_context, cluster.transaction(timeout=60)).result()
+            other.submit(admitted.enter_context, cluster.transaction()).result()
             other.submit(admitted.enter_context, cluster.lock("nested")).result()
         # The locks of admitted transactions do not extend the period in turn, or it might never end.
         with pytest.raises(ClusterClosed, match="no new work"):

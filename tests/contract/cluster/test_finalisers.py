@@ -66,7 +66,7 @@ def acquired(lock: Any) -> Iterator[None]:
 
 @contextmanager
 def in_transaction(cluster: coordlib.Cluster) -> Iterator[None]:
-    with cluster.transaction(timeout=60), cluster.lock("a"):
+    with cluster.transaction(), cluster.lock("a"):
         cluster.map("a")["key"] = 1
         yield
 
@@ -163,7 +163,7 @@ def test_a_collected_transaction_is_rolled_back_once(cluster: coordlib.Cluster, 
     aborts: list[str] = []
 
     def download() -> Generator[None]:
-        with cluster.transaction(timeout=60) as tx, cluster.lock("a"):
+        with cluster.transaction() as tx, cluster.lock("a"):
             tx.on_abort(lambda: aborts.append(threading.current_thread().name))
             yield
 

@@ -35,7 +35,7 @@ async def test_events_wait_in_order_for_their_rows(
     healthy, orders = cluster.resource(Store("healthy")), cluster.resource(UnreachableStore("orders"))
     stream, gtids = cluster.stream("order-{d}"), []
     for store in (healthy, orders, orders):
-        async with cluster.transaction(timeout=60) as tx:
+        async with cluster.transaction() as tx:
             await stream.append(("Placed", {}), metadata={"user": "eve"})
             (await tx.enlist(store)).append("row")
             gtids.append(tx.gtid)

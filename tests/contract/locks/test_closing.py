@@ -50,7 +50,7 @@ def test_the_hooks_of_a_transaction_that_held_a_lock_can_finish_too(cluster: coo
         with cluster.lock("receipts"):
             counts.append(cluster.counter("receipts").add())
 
-    with cluster.transaction(timeout=60) as tx, cluster.lock("job"):
+    with cluster.transaction() as tx, cluster.lock("job"):
         tx.on_commit(hook)
     closers[0].result()
     assert counts == [1]
@@ -59,7 +59,7 @@ def test_the_hooks_of_a_transaction_that_held_a_lock_can_finish_too(cluster: coo
 @pytest.mark.threads_only("the hook blocks")
 def test_a_hook_that_closes_the_cluster_does_not_wait_for_itself(cluster: coordlib.Cluster) -> None:
     async def main() -> None:
-        async with cluster.transaction(timeout=60) as tx, cluster.lock("job"):
+        async with cluster.transaction() as tx, cluster.lock("job"):
             tx.on_commit(lambda: cluster.close(timeout=None))
 
     asyncio.run(main())

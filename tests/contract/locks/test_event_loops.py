@@ -47,7 +47,7 @@ def test_async_with_works_on_try_lock_and_elections(cluster: coordlib.Cluster) -
 
 def test_an_asynchronous_transaction_keeps_its_lock_until_it_has_committed(cluster: coordlib.Cluster) -> None:
     async def main() -> None:
-        async with cluster.transaction(timeout=60):
+        async with cluster.transaction():
             async with cluster.lock("a"):
                 await asyncio.to_thread(cluster.map("a").put, "key", 1)
             assert cluster.lock("a").locked()
@@ -175,7 +175,7 @@ def test_a_blocking_holder_in_an_event_loop_can_also_sleep_when_its_transaction_
     async def main() -> None:
         conflicts = [coordlib.errors.TransactionConflict("run it again")]
 
-        @cluster.transactional(timeout=60)
+        @cluster.transactional
         def work() -> None:
             with cluster.lock("a") as grant:
                 grant.sleep(0)

@@ -51,7 +51,7 @@ def test_a_lost_lock_is_reported_at_the_end_of_the_block(cluster: coordlib.Clust
 
 
 def test_a_transaction_keeps_a_lock_taken_with_try_lock(cluster: coordlib.Cluster) -> None:
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         with cluster.try_lock("a") as grant:
             assert grant
         assert cluster.lock("a").locked()

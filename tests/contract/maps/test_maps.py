@@ -111,7 +111,7 @@ def test_a_range_is_read_in_the_order_of_its_keys(cluster: coordlib.Cluster, in_
     keys = ["", "a", "a/", "a/1", "a/2", "a0", "é", b"", b"a", b"\xff", b"\xff\xff", -(2**63), -1, 0, 7]
     for key in keys:
         ours[key] = model[key] = 0
-    with cluster.transaction(timeout=60) if in_transaction else contextlib.nullcontext():
+    with cluster.transaction() if in_transaction else contextlib.nullcontext():
         if in_transaction:
             for key in ["a/1", b"a", -1, ""]:
                 del ours[key], model[key]

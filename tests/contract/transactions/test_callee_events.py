@@ -23,7 +23,6 @@ from tests.support.services import call
 pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 in_one_thread = pytest.mark.threads_only("the callee uses the caller's cluster object in the same thread")
 
-LONG = 60.0
 ID = UUID(int=1)
 
 Step = Callable[[], object]
@@ -91,10 +90,10 @@ def call_with(route: Callable[[str], CallWith], request: pytest.FixtureRequest) 
 def test_a_callee_without_a_database_appends_only_if_its_caller_commits(
     cluster: coordlib.Cluster, call_with: CallWith
 ) -> None:
-    with pytest.raises(Undo), cluster.transaction(timeout=LONG):
+    with pytest.raises(Undo), cluster.transaction():
         call_with(append(cluster, "Undone"))
         raise Undo
-    with cluster.transaction(timeout=LONG) as tx:
+    with cluster.transaction() as tx:
         call_with(append(cluster, "Placed", metadata={"user": "ann"}))
         outside(lambda: types_in(cluster) == [] or pytest.fail("the event was stored before the commit"))
     assert [(event.type, event.metadata) for event in cluster.stream("order").read()] == [("Placed", {"user": "ann"})]
@@ -115,7 +114,7 @@ def test_a_subscriber_waits_for_the_callees_rows(cluster: coordlib.Cluster, call
     store = cluster.resource(SlowStore("stock"))
     seen: list[list[str]] = []
     with cluster.consumer_group("mails", {"Reserved": lambda event: seen.append(list(store.rows))}) as group:
-        with cluster.transaction(timeout=LONG):
+        with cluster.transaction():
             call_with(reserve)
         until(lambda: seen)
     assert seen == [["row"]]
@@ -136,7 +135,7 @@ def test_events_are_stored_in_the_order_of_appends_and_calls(
         route("request")(append_next)
         append_next()
 
-    with cluster.transaction(timeout=LONG):
+    with cluster.transaction():
         for chain in ("service", "request", "service", "request another", "request"):
             append_next()
             route(chain)(append_around_a_call)
@@ -165,7 +164,7 @@ async def test_tasks_call_asynchronous_callees_at_the_same_time(cluster: coordli
             await add(name)
 
     await cluster.host_services()
-    async with cluster.transaction(timeout=LONG):
+    async with cluster.transaction():
         service = cluster.service("tally")
         await asyncio.gather(request("a"), request("b"), service.add("c"), service.add("c"))
     assert [(await tallies.get(name)).total for name in "abc"] == [1, 1, 2]
@@ -194,7 +193,7 @@ def test_a_callee_that_loses_a_race_makes_the_transaction_run_again(
     with pytest.raises(coordlib.TransactionConflict, match="stream 'order' was changed"), cluster.transaction():
         order()
     rivals.append(append(cluster, "Rival"))
-    cluster.transactional(timeout=LONG)(order)()
+    cluster.transactional(order)()
     assert (versions, types_in(cluster)) == ([1, 2, 3], ["Rival", "Rival", "Placed"])
 
 
@@ -202,7 +201,7 @@ def test_a_callee_that_loses_a_race_makes_the_transaction_run_again(
 def test_the_commit_checks_the_other_streams_that_an_appending_callee_has_read(
     cluster: coordlib.Cluster, call_with: CallWith
 ) -> None:
-    with pytest.raises(coordlib.TransactionConflict, match="stream 'stock'"), cluster.transaction(timeout=LONG):
+    with pytest.raises(coordlib.TransactionConflict, match="stream 'stock'"), cluster.transaction():
         call_with(lambda: types_in(cluster, "stock") or append(cluster, "Placed")())
         outside(append(cluster, "SoldOut", "stock"))
     assert types_in(cluster) == []
@@ -215,20 +214,20 @@ def test_a_wrong_version_raises_in_the_callee(cluster: coordlib.Cluster, call_wi
             append(cluster, "Wrong", expected=3)()
         append(cluster, "Placed", expected=coordlib.NO_STREAM)()
 
-    with cluster.transaction(timeout=LONG):
+    with cluster.transaction():
         call_with(expect_too_much)
     assert types_in(cluster) == ["Placed"]
 
 
 @in_one_thread
 def test_an_id_makes_a_callees_append_safe_to_repeat(cluster: coordlib.Cluster, call_with: CallWith) -> None:
-    @cluster.transactional(timeout=LONG)
+    @cluster.transactional
     def order() -> None:
         call_with(append(cluster, "Placed", id=ID))
         outside(append(cluster, "Placed", id=ID))  # an earlier attempt arrives late
 
     order()
-    with cluster.transaction(timeout=LONG):
+    with cluster.transaction():
         call_with(append(cluster, "Paid", id=UUID(int=2)))
     append(cluster, "Paid", id=UUID(int=2))()
     assert types_in(cluster) == ["Placed", "Paid"]
@@ -248,7 +247,7 @@ def test_a_callee_edits_an_aggregate_and_forgets_the_edits_of_an_abort(
         totals.append(tallies.get("a").total)
 
     for amount in (1, 100, 2):
-        with suppress(Undo), cluster.transaction(timeout=LONG):
+        with suppress(Undo), cluster.transaction():
             call_with(partial(add, amount))
             if amount == 100:
                 raise Undo
@@ -261,7 +260,7 @@ def test_the_calls_of_one_service_see_each_others_events(
     cluster: coordlib.Cluster, route: Callable[[str], CallWith]
 ) -> None:
     seen = []
-    with cluster.transaction(timeout=LONG):
+    with cluster.transaction():
         route("service")(append(cluster, "Placed", expected=0, id=ID))
         route("service")(append(cluster, "Placed", expected=0, id=ID))
         route("service")(append(cluster, "Paid", expected=1))
@@ -273,7 +272,7 @@ def test_the_calls_of_one_service_see_each_others_events(
 def test_a_rival_between_two_calls_of_a_service_causes_a_conflict(
     cluster: coordlib.Cluster, route: Callable[[str], CallWith]
 ) -> None:
-    with pytest.raises(coordlib.TransactionConflict), cluster.transaction(timeout=LONG):
+    with pytest.raises(coordlib.TransactionConflict), cluster.transaction():
         route("service")(append(cluster, "Placed", expected=0))
         outside(append(cluster, "Rival"))
         route("service")(append(cluster, "Paid", expected=1))
@@ -287,10 +286,10 @@ def test_a_rival_between_two_calls_of_a_service_causes_a_conflict(
 def test_a_stream_may_be_read_before_another_party_appends_to_it(
     cluster: coordlib.Cluster, call_with: CallWith
 ) -> None:
-    with cluster.transaction(timeout=LONG):
+    with cluster.transaction():
         append(cluster, "Placed", expected=0)()
         call_with(append(cluster, "Billed"))
-    with cluster.transaction(timeout=LONG):
+    with cluster.transaction():
         call_with(append(cluster, "Paid", expected=cluster.stream("order").version()))
         append(cluster, "Sent")()
     assert types_in(cluster) == ["Placed", "Billed", "Paid", "Sent"]
@@ -310,7 +309,7 @@ def test_no_party_commits_a_read_that_has_missed_the_events_of_another(
         "cannot see the change that its caller has made": [append(cluster, "Own"), partial(route(writer), read)],
     }
     for message, steps in mistakes.items():
-        with pytest.raises(coordlib.CoordError, match=message), cluster.transaction(timeout=LONG):
+        with pytest.raises(coordlib.CoordError, match=message), cluster.transaction():
             route(within)(lambda steps=steps: [step() for step in steps])
     assert types_in(cluster) == []
 
@@ -319,11 +318,11 @@ def test_no_party_commits_a_read_that_has_missed_the_events_of_another(
 def test_a_service_misses_only_the_events_that_came_before_its_read(
     cluster: coordlib.Cluster, route: Callable[[str], CallWith]
 ) -> None:
-    with cluster.transaction(timeout=LONG):
+    with cluster.transaction():
         route("service")(append(cluster, "Listed", "cart", id=ID))
         route("another")(partial(types_in, cluster))
         route("service")(append(cluster, "Placed", id=ID))
-    with pytest.raises(TransactionAborted, match="without the events"), cluster.transaction(timeout=LONG):
+    with pytest.raises(TransactionAborted, match="without the events"), cluster.transaction():
         route("service")(append(cluster, "Paid"))
         route("another")(partial(types_in, cluster))
     assert types_in(cluster) == ["Placed"]
@@ -333,7 +332,7 @@ def test_a_service_misses_only_the_events_that_came_before_its_read(
 def test_a_service_that_reads_its_stream_again_misses_the_events_of_others(
     cluster: coordlib.Cluster, route: Callable[[str], CallWith]
 ) -> None:
-    with pytest.raises(TransactionAborted, match="without the events"), cluster.transaction(timeout=LONG):
+    with pytest.raises(TransactionAborted, match="without the events"), cluster.transaction():
         route("service")(append(cluster, "Placed", expected=0))
         route("request")(append(cluster, "Paid"))
         route("service")(partial(types_in, cluster))
@@ -345,10 +344,10 @@ def test_independent_calls_may_miss_events_but_cannot_share_a_version_or_an_id(
 ) -> None:
     request = route("request")
     for options, message in [({"expected": 0}, "with expected="), ({"id": ID}, "with the same id")]:
-        with pytest.raises(TransactionAborted, match=message), cluster.transaction(timeout=LONG), independent_calls():
+        with pytest.raises(TransactionAborted, match=message), cluster.transaction(), independent_calls():
             request(append(cluster, "Twice", **options))
             request(append(cluster, "Twice", **options))
-    with cluster.transaction(timeout=LONG), independent_calls():
+    with cluster.transaction(), independent_calls():
         request(append(cluster, "Placed"))
         request(partial(types_in, cluster))
     assert types_in(cluster) == ["Placed"]
@@ -364,7 +363,7 @@ def test_a_callees_savepoint_undoes_its_appends(cluster: coordlib.Cluster, call_
             append(cluster, "Undone")()
             raise Undo
 
-    with cluster.transaction(timeout=LONG):
+    with cluster.transaction():
         call_with(append_and_undo)
         call_with(append(cluster, "Placed"))
         call_with(append_and_undo)
@@ -377,7 +376,7 @@ def test_a_callers_savepoint_cannot_undo_a_call_that_has_appended(
 ) -> None:
     with (
         pytest.raises(TransactionAborted, match="could not undo"),
-        cluster.transaction(timeout=LONG) as tx,
+        cluster.transaction() as tx,
         suppress(Undo),
         tx.savepoint(),
     ):
@@ -394,7 +393,7 @@ def test_a_call_that_fails_after_an_append_prevents_the_commit(cluster: coordlib
 
     with (
         pytest.raises(TransactionAborted, match="out of stock"),
-        cluster.transaction(timeout=LONG),
+        cluster.transaction(),
         expecting(ServiceError),
         suppress(ServiceError),
     ):
@@ -404,7 +403,7 @@ def test_a_call_that_fails_after_an_append_prevents_the_commit(cluster: coordlib
 
 @in_one_thread
 def test_a_failed_call_keeps_the_events_of_another_from_committing(cluster: coordlib.Cluster) -> None:
-    with pytest.raises(TransactionAborted, match="out of stock"), cluster.transaction(timeout=LONG):
+    with pytest.raises(TransactionAborted, match="out of stock"), cluster.transaction():
         call(cluster, lambda tx: append(cluster, "Undone")())
         call(cluster, lambda tx: tx.fail("out of stock"))
     assert types_in(cluster) == []
@@ -413,7 +412,7 @@ def test_a_failed_call_keeps_the_events_of_another_from_committing(cluster: coor
 @in_one_thread
 def test_a_request_that_is_delivered_twice_appends_once(cluster: coordlib.Cluster) -> None:
     aborted = []
-    with cluster.transaction(timeout=LONG), cluster.export_transaction("call") as exported:
+    with cluster.transaction(), cluster.export_transaction("call") as exported:
         votes = []
         for name in ("Lost", "Placed", "Late"):
             with cluster.join_transaction(exported.header, "call") as tx:
@@ -432,7 +431,7 @@ def test_a_request_that_is_delivered_twice_appends_once(cluster: coordlib.Cluste
 def test_a_read_only_transaction_refuses_a_callees_events(cluster: coordlib.Cluster, call_with: CallWith) -> None:
     with (
         pytest.raises(TransactionRefused, match="has appended events despite read_only=True"),
-        cluster.transaction(timeout=LONG, read_only=True),
+        cluster.transaction(read_only=True),
     ):
         call_with(append(cluster, "Placed"))
     assert types_in(cluster) == []
@@ -445,7 +444,7 @@ def test_a_callee_refuses_to_append_for_a_caller_that_would_not_fetch_its_events
     """A caller of version 0.7.0 sends neither of these signs, and would commit the callee's rows without its events."""
     monkeypatch.setattr("coordlib.txn.exports.Header.takes_events", False)
     monkeypatch.setattr("coordlib.txn.remote_participant.TAKES_EVENTS", b"")
-    with pytest.raises(TransactionAborted, match="upgrade the caller"), cluster.transaction(timeout=LONG):
+    with pytest.raises(TransactionAborted, match="upgrade the caller"), cluster.transaction():
         call_with(append(cluster, "Placed"))
 
 
@@ -458,7 +457,7 @@ def test_the_refusal_of_any_other_write_names_that_write(cluster: coordlib.Clust
             "cannot pass guard=": append(cluster, "Placed", guard=grant),
         }
         for message, write in writes.items():
-            with pytest.raises(TransactionAborted, match=message), cluster.transaction(timeout=LONG):
+            with pytest.raises(TransactionAborted, match=message), cluster.transaction():
                 call(cluster, lambda tx, write=write: write())
 
 
@@ -473,10 +472,10 @@ def test_events_that_exceed_the_size_of_a_transaction_are_refused(
     def append_megabytes(count: int, tx: object) -> None:
         cluster.stream("order").append([("Scanned", {"page": bytes(1_000_000)})] * count)
 
-    with pytest.raises(error, match=message), cluster.transaction(timeout=LONG):
+    with pytest.raises(error, match=message), cluster.transaction():
         for count in counts:
             call(cluster, partial(append_megabytes, count))
-    with cluster.transaction(timeout=LONG):
+    with cluster.transaction():
         call(cluster, partial(append_megabytes, 4))
     assert cluster.stream("order").version() == 4
 
@@ -486,7 +485,7 @@ def test_events_that_exceed_the_size_of_a_transaction_are_refused(
 def test_a_callees_stream_needs_the_shard_tag_of_its_callers_maps(
     cluster: coordlib.Cluster, call_with: CallWith
 ) -> None:
-    with cluster.transaction(timeout=LONG):
+    with cluster.transaction():
         cluster.map("orders")["first"] = 1
         call_with(append(cluster, "Placed"))
 
@@ -494,6 +493,6 @@ def test_a_callees_stream_needs_the_shard_tag_of_its_callers_maps(
 @in_one_thread
 def test_the_decision_follows_a_callees_stream_to_its_shard(cluster: coordlib.Cluster, call_with: CallWith) -> None:
     for tag in "abcd":
-        with cluster.lock(f"{{{tag}}}lock"), cluster.lock("other"), cluster.transaction(timeout=LONG):
+        with cluster.lock(f"{{{tag}}}lock"), cluster.lock("other"), cluster.transaction():
             call_with(append(cluster, "Placed", f"{{{tag}}}order", expected=0))
         assert types_in(cluster, f"{{{tag}}}order") == ["Placed"]

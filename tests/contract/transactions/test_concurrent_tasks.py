@@ -27,7 +27,7 @@ class Tally(coordlib.Aggregate):
 async def test_every_gathered_add_counts(cluster: coordlib.AsyncCluster) -> None:
     stock = cluster.map("stock")
     await stock.put("apples", 100)
-    async with cluster.transaction(timeout=60):
+    async with cluster.transaction():
         await asyncio.gather(*[stock.add("apples", -1) for _ in range(64)])
     assert await stock.get("apples") == 36
 
@@ -35,7 +35,7 @@ async def test_every_gathered_add_counts(cluster: coordlib.AsyncCluster) -> None
 async def test_gathered_updates_of_an_aggregate_need_no_retries(cluster: coordlib.AsyncCluster) -> None:
     tallies = cluster.aggregates(Tally, snapshot_every=15)
     await tallies.update("a", lambda tally: tally.counted())
-    async with cluster.transaction(timeout=60):
+    async with cluster.transaction():
         await asyncio.gather(*[tallies.update("a", lambda tally: tally.counted(), retries=0) for _ in range(20)])
     tally = await tallies.get("a")
     assert tally.total == 21
@@ -79,7 +79,7 @@ async def full_semaphore(cluster: coordlib.AsyncCluster) -> AsyncIterator[tuple[
     """Enter a transaction, and yield a holder outside it, a holder inside it, and a queued task inside it."""
     outsider = Caller(cluster)
     await outsider.token
-    async with cluster.transaction(timeout=20):
+    async with cluster.transaction():
         holder = Caller(cluster)
         await holder.token
         waiter = Caller(cluster)
@@ -144,7 +144,7 @@ async def test_waiting_for_another_tasks_permit_causes_no_retry(
                 assert not await cluster.semaphore("bank", 2).acquire(timeout=0.1)
             steps.append("leave")
 
-    @cluster.transactional(timeout=20)
+    @cluster.transactional
     async def order() -> None:
         steps.append("run")
         await asyncio.gather(call(), call())
@@ -191,7 +191,7 @@ def test_a_queued_thread_takes_over_an_idle_permit(cluster: coordlib.Cluster) ->
         with cluster.semaphore("bank", 2) as grant:
             return grant.token
 
-    with cluster.semaphore("bank", 2), cluster.transaction(timeout=20), ThreadPoolExecutor(1) as pool:
+    with cluster.semaphore("bank", 2), cluster.transaction(), ThreadPoolExecutor(1) as pool:
         context = contextvars.copy_context()
         with cluster.semaphore("bank", 2) as grant:
             waiter = pool.submit(context.run, call)

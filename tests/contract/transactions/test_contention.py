@@ -35,7 +35,7 @@ def test_no_call_on_a_hot_key_fails(cluster: coordlib.Cluster) -> None:
     stock = cluster.map("stock")
     stock["a"] = 0
 
-    @cluster.transactional(timeout=60)
+    @cluster.transactional
     def increase(_: int) -> None:
         stock["a"] += 1
 
@@ -51,7 +51,7 @@ def test_conflicting_coroutines_of_a_blocking_cluster_all_commit(cluster: coordl
     stock = cluster.map("stock")
     stock["a"] = 0
 
-    @cluster.transactional(timeout=20)
+    @cluster.transactional
     async def increase() -> None:
         count = await asyncio.to_thread(stock.get, "a", 0) if uses_thread else stock["a"]
         await asyncio.sleep(0)
@@ -94,14 +94,14 @@ def test_a_new_caller_queues_up_behind_one_that_had_a_conflict(cluster: coordlib
     stock, orders = cluster.map("stock"), cluster.resource(Store("orders"))
     stock["a"], newcomers = "", []
 
-    @cluster.transactional(timeout=60)
+    @cluster.transactional
     def quick() -> None:
         if has_branch:
             with cluster.transaction() as tx:
                 tx.enlist(orders).append("row")
         stock["a"] += " quick"
 
-    @cluster.transactional(timeout=60, retries=1)
+    @cluster.transactional(retries=1)
     def slow() -> None:
         value = stock["a"]
         if not value:
@@ -147,7 +147,7 @@ def test_a_function_that_only_reads_a_key_queues_up_once(cluster: coordlib.Clust
 def test_a_wrapped_unknown_outcome_is_not_retried_even_if_a_conflict_caused_it(cluster: coordlib.Cluster) -> None:
     runs = []
 
-    @cluster.transactional(retries=3, timeout=60)
+    @cluster.transactional(retries=3)
     def pay() -> None:
         runs.append("paid")
         try:

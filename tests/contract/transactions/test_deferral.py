@@ -30,7 +30,7 @@ def test_each_hook_sees_the_variables_from_when_it_was_registered(cluster: coord
             tenant.reset(token)
         tx.on_commit(lambda: seen.append(tenant.get()))
 
-    with cluster.transaction(timeout=60) as tx:
+    with cluster.transaction() as tx:
         call(cluster, register) if is_callee else register(tx)
     until(lambda: len(seen) == 3)
     assert (seen, tenant.get()) == (["acme", "globex", "public"], "public")
@@ -61,7 +61,7 @@ def test_the_messages_of_hosted_services_and_thread_pools_follow_the_outcome() -
         cluster.participant("mailer")(Mailer)
         cluster.host_services()
         for name in ("aborted", "committed"):
-            with suppress(coordlib.TransactionAborted), cluster.transaction(timeout=60) as tx:
+            with suppress(coordlib.TransactionAborted), cluster.transaction() as tx:
                 cluster.service("mailer").send(f"{name} call 1")
                 cluster.service("mailer").send(f"{name} call 2")
                 pool.submit(Mailer().send, f"{name} job").result()

@@ -47,7 +47,7 @@ async def test_a_cancellation_waits_for_the_commit_and_its_hooks(
     async def work(cluster) -> None:
         orders = cluster.resource(Store("orders"))
         with cancel_scope:
-            async with cluster.transaction(timeout=60) as tx:
+            async with cluster.transaction() as tx:
                 if moment == "prepare":
                     (await tx.enlist(orders) if is_async else tx.enlist(orders)).append("order")
                 written = cluster.map("stock").put("a", 1)
@@ -153,7 +153,7 @@ class Outage:
 def test_hooks_run_once_an_unknown_outcome_is_known(cluster, monkeypatch, is_decided, has_database) -> None:
     orders, seen = cluster.resource(Store("orders")), []
     outage = Outage(monkeypatch, is_decided=is_decided)
-    with pytest.raises(coordlib.TransactionOutcomeUnknown), cluster.transaction(timeout=60) as tx:
+    with pytest.raises(coordlib.TransactionOutcomeUnknown), cluster.transaction() as tx:
         if has_database:
             tx.enlist(orders).append("order")
         cluster.map("stock")["a"] = 1
@@ -169,7 +169,7 @@ def test_hooks_run_once_an_unknown_outcome_is_known(cluster, monkeypatch, is_dec
 def test_a_background_task_waits_for_an_unknown_outcome(monkeypatch) -> None:
     with coordlib.local() as cluster:
         outage = Outage(monkeypatch, is_decided=True)
-        with pytest.raises(coordlib.TransactionOutcomeUnknown), cluster.transaction(timeout=60):
+        with pytest.raises(coordlib.TransactionOutcomeUnknown), cluster.transaction():
             cluster.map("stock")["a"] = 1
             waiter = deferring_scope().hooks.add_waiter("the task")
         assert not waiter.done()
@@ -186,7 +186,7 @@ def test_an_event_waits_for_the_outcome_that_its_handler_has_ignored(monkeypatch
 
     def handle(event) -> None:
         calls.append(event.type)
-        with suppress(coordlib.TransactionOutcomeUnknown), cluster.transaction(timeout=60):
+        with suppress(coordlib.TransactionOutcomeUnknown), cluster.transaction():
             if len(calls) == 1:
                 cluster.map("stock")["a"] = 1
             defer("invoice", partial(sent.append, "invoice"))
@@ -215,7 +215,7 @@ def test_a_message_that_stops_waiting_for_its_outcome_is_logged_as_an_error(boun
     monkeypatch.setattr(f"coordlib.api.transactions.late_hooks.{bound}", 0)
     with coordlib.local() as cluster:
         Outage(monkeypatch, is_decided=True)
-        with pytest.raises(coordlib.TransactionOutcomeUnknown), cluster.transaction(timeout=60):
+        with pytest.raises(coordlib.TransactionOutcomeUnknown), cluster.transaction():
             cluster.map("stock")["a"] = 1
             defer("invoice", pytest.fail)
         if bound != "CLOSE_MS":
@@ -229,7 +229,7 @@ def test_only_messages_wait_if_hooks_could_miss_a_thread_local(monkeypatch, capl
     seen = []
     with coordlib.local() as cluster:
         outage = Outage(monkeypatch, is_decided=True)
-        with pytest.raises(coordlib.TransactionOutcomeUnknown), cluster.transaction(timeout=60) as tx:
+        with pytest.raises(coordlib.TransactionOutcomeUnknown), cluster.transaction() as tx:
             cluster.map("stock")["a"] = 1
             tx.on_commit(partial(seen.append, "hook"))
             defer("invoice", partial(seen.append, "invoice"))

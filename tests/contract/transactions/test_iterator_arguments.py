@@ -23,7 +23,7 @@ def conflicting_once(cluster: coordlib.Cluster, use: Callable[[Any], object], **
     stock = cluster.map("stock")
     runs = []
 
-    @cluster.transactional(timeout=60, **options)
+    @cluster.transactional(**options)
     def take(items: object) -> int:
         runs.append(use(items))
         stock["apples"] = stock.get("apples", 0) - 1
@@ -92,7 +92,7 @@ def test_a_coroutine_is_not_retried_with_an_asynchronous_generator(cluster: coor
     async def basket() -> Any:
         yield "apples"
 
-    @cluster.transactional(timeout=60)
+    @cluster.transactional
     async def take(items: Any) -> None:
         async for item in items:
             await asyncio.to_thread(take_one, item)

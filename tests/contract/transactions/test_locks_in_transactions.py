@@ -69,7 +69,7 @@ def write(tx: Any, *stores: Store) -> None:
 @pytest.mark.parametrize("commits", [True, False])
 def test_a_lock_is_held_until_its_transaction_has_ended(cluster: coordlib.Cluster, make: Make, commits: bool) -> None:
     seen = []
-    with suppress(TransactionAborted), cluster.transaction(timeout=60) as tx:
+    with suppress(TransactionAborted), cluster.transaction() as tx:
         lock = make(cluster)
         with lock as first:
             pass
@@ -91,7 +91,7 @@ def test_a_release_in_a_transaction_is_deferred_and_a_lock_may_outlive_the_trans
 ) -> None:
     lock = make(cluster)
     assert lock.acquire()
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         lock.release()
         assert not is_free(cluster)
         assert lock.acquire()
@@ -101,7 +101,7 @@ def test_a_release_in_a_transaction_is_deferred_and_a_lock_may_outlive_the_trans
 
 
 def test_a_transaction_can_nest_blocks_of_one_lock(cluster: coordlib.Cluster) -> None:
-    with cluster.transaction(timeout=60), cluster.rwlock("a").write() as outer, cluster.lock("a") as inner:
+    with cluster.transaction(), cluster.rwlock("a").write() as outer, cluster.lock("a") as inner:
         assert inner is outer
         assert cluster.lock("a").acquire(False) is None
     assert is_free(cluster)
@@ -112,7 +112,7 @@ def test_a_transaction_cannot_take_a_held_lock_again_as_a_different_kind(
     cluster: coordlib.Cluster, first: str, second: str
 ) -> None:
     """The second acquisition would deadlock with the first, which is held until the transaction ends."""
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         with KINDS[first](cluster):
             pass
         with pytest.raises(coordlib.UsageError, match="already holds"):
@@ -124,7 +124,7 @@ def test_a_retry_may_need_a_lock_in_another_mode(cluster: coordlib.Cluster) -> N
     # A retry first takes the locks of the previous attempt. Here it gets the read lock but needs the write lock.
     modes = [cluster.rwlock("a").read(), cluster.rwlock("a").write()]
 
-    @cluster.transactional(timeout=60)
+    @cluster.transactional
     def work() -> None:
         with modes.pop(0):
             if modes:
@@ -138,7 +138,7 @@ def test_a_retry_does_not_wait_for_a_lock_that_the_first_attempt_skipped(cluster
     assert outside(cluster.lock("b").acquire)
     conflicts = [TransactionConflict("run it again")]
 
-    @cluster.transactional(timeout=60)
+    @cluster.transactional
     def work() -> None:
         if not conflicts:
             assert states(cluster, "b") == ["holding"]
@@ -198,7 +198,7 @@ def test_a_retry_survives_the_expiry_of_a_lock_that_was_taken_in_advance(is_need
 
 def test_a_lock_that_is_taken_again_calls_the_callback_of_the_new_block(cluster: coordlib.Cluster) -> None:
     lost = threading.Event()
-    with pytest.raises(LockLost), cluster.transaction(timeout=60):
+    with pytest.raises(LockLost), cluster.transaction():
         with cluster.lock("a"):
             pass
         with cluster.lock("a", on_lost=lambda grant: lost.set()):
@@ -225,7 +225,7 @@ def test_repeated_attempts_at_a_busy_lock_restart_a_function_only_once() -> None
 def test_a_retry_takes_a_lock_with_the_options_of_its_first_block(cluster: coordlib.Cluster) -> None:
     conflicts = [TransactionConflict("run it again")]
 
-    @cluster.transactional(timeout=60)
+    @cluster.transactional
     def work() -> None:
         with cluster.lock("a", ttl=60) as grant:
             grant.extend()
@@ -247,7 +247,7 @@ async def test_every_task_that_shares_a_lost_grant_is_cancelled(cluster: coordli
                 await asyncio.Event().wait()
 
     with pytest.raises(TransactionAborted):
-        async with cluster.transaction(timeout=60):
+        async with cluster.transaction():
             readers = asyncio.gather(read(), read())
             await inside.wait()
             await cluster.lock("a").break_()
@@ -264,7 +264,7 @@ async def test_tasks_of_one_transaction_exclude_each_other(cluster: coordlib.Asy
             inside.append(-1)
 
     for lock in cluster.lock("a"), cluster.semaphore("b", 1):
-        async with cluster.transaction(timeout=60):
+        async with cluster.transaction():
             await asyncio.gather(*[work(lock) for _ in range(3)])
     assert inside == [+1, -1] * 6
 
@@ -280,14 +280,14 @@ def test_a_service_holds_its_lock_until_its_branch_ends_and_votes_no_if_it_is_lo
     cluster.participant("orders")(service_of(place=place))
     cluster.host_services()
     for has_map in (False, True):
-        with cluster.transaction(timeout=60):
+        with cluster.transaction():
             cluster.service("orders").place()
             cluster.service("orders").place()
             assert not is_free(cluster)
             if has_map:
                 cluster.map("m")["k"] = 1
         until(lambda: is_free(cluster))
-        with pytest.raises(TransactionAborted, match="vote-no"), cluster.transaction(timeout=60):
+        with pytest.raises(TransactionAborted, match="vote-no"), cluster.transaction():
             cluster.service("orders").place()
             cluster.lock("a").break_()
             if has_map:
@@ -341,7 +341,7 @@ def test_a_lock_is_handed_over_only_when_every_branch_has_finished(cluster: coor
                 around.enter_context(lock)
             elif way != "inside":
                 lock.acquire()
-            with cluster.transaction(timeout=60) as tx, ExitStack() as inside:
+            with cluster.transaction() as tx, ExitStack() as inside:
                 if way == "inside":
                     inside.enter_context(lock)
                 write(tx, first, slow)
@@ -364,7 +364,7 @@ def test_a_lock_on_any_shard_waits_for_the_branches(names: list[str]) -> None:
     with coordlib.local(shards=4) as cluster:
         slow = cluster.resource(UnreachableStore("slow"))
         try:
-            with cluster.lock(names[0]), cluster.transaction(timeout=60) as tx:
+            with cluster.lock(names[0]), cluster.transaction() as tx:
                 cluster.map(names[1])["k"] = 1
                 write(tx, slow)
             until(lambda: states(cluster, names[0]) == ["finishing"])
@@ -384,7 +384,7 @@ def test_a_pin_on_any_shard_is_removed_by_forget_or_by_the_sweep(
         monkeypatch.setattr("coordlib.txn.commit.unpin_request", lambda branches: unpin_request([]))
     with coordlib.local(shards=4) as cluster:
         store = cluster.resource(Store("store"))
-        with cluster.lock("{x}"), cluster.transaction(timeout=60) as tx:
+        with cluster.lock("{x}"), cluster.transaction() as tx:
             cluster.map(map_name)["k"] = 1
             write(tx, store)
         if is_forget_lost:
@@ -448,7 +448,7 @@ def test_a_transaction_commits_only_while_its_locks_are_held(
         with ExitStack() as around:
             if is_around:
                 around.enter_context(cluster.lock("a"))
-            with cluster.transaction(timeout=60) as tx:
+            with cluster.transaction() as tx:
                 if not is_around:
                     with cluster.lock("a"):
                         pass
@@ -511,7 +511,7 @@ def test_a_lost_lock_is_a_definite_error_only_for_a_guarded_write(cluster: coord
 def test_a_value_read_before_taking_a_lock_is_revalidated_under_the_lock(cluster: coordlib.Cluster) -> None:
     stock = cluster.map("stock")
     stock["a"] = 1
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         assert stock["a"] == 1
         outside(lambda: stock.put("a", 2))
         with cluster.lock("a"), pytest.raises(TransactionConflict):
@@ -539,9 +539,9 @@ def test_a_lock_requested_after_a_snapshot_is_taken_in_advance_on_the_retry(
                 with cluster.lock("a", timeout=timeout):
                     pass
 
-        cluster.transactional(timeout=60)(work)()
+        cluster.transactional(work)()
         assert (seen, store.rows) == ([True, False], ["row"])
-        with pytest.raises(TransactionAborted), cluster.transaction(timeout=60) as tx:
+        with pytest.raises(TransactionAborted), cluster.transaction() as tx:
             write(tx, store)
             with pytest.raises(TransactionConflict, match="snapshot"):
                 cluster.lock("a").acquire()
@@ -602,7 +602,7 @@ def test_a_read_lock_after_a_snapshot_is_a_conflict(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(StoreBranch, "has_snapshot", lambda branch: True, raising=False)
     with coordlib.local() as cluster:
         store = cluster.resource(Store("orders"))
-        with pytest.raises(TransactionConflict, match="snapshot"), cluster.transaction(timeout=60) as tx:
+        with pytest.raises(TransactionConflict, match="snapshot"), cluster.transaction() as tx:
             write(tx, store)
             cluster.rwlock("a").read().acquire()
         assert store.rows == []

@@ -430,13 +430,13 @@ class Rollback(Exception):
 
 
 async def committed(w: World, step: Step) -> None:
-    async with w.cluster.transaction(timeout=60):
+    async with w.cluster.transaction():
         await w.do(step)
 
 
 async def rolled_back(w: World, step: Step) -> None:
     with suppress(Rollback):
-        async with w.cluster.transaction(timeout=60):
+        async with w.cluster.transaction():
             await w.do(step)
             raise Rollback
 
@@ -452,7 +452,7 @@ async def retried(w: World, step: Step) -> None:
             await w.do_outside(lambda _: contended.put("a", 10))
         return value
 
-    assert await w.cluster.transactional(timeout=60)(attempt)() == 11
+    assert await w.cluster.transactional(attempt)() == 11
 
 
 def in_two_tasks(step: Step) -> Step:

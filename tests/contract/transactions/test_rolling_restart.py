@@ -45,7 +45,7 @@ def test_no_call_fails_when_the_leader_is_stopped_gracefully(tmp_path: Path) -> 
         middle.host_services()
 
         def charge(service: str, order: str, *, writes_map: bool) -> None:
-            with caller.transaction(timeout=30) as tx:
+            with caller.transaction() as tx:
                 caller.service(service).charge(order)
                 if writes_map:
                     caller.map("orders")[order] = "paid"

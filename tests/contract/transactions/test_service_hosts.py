@@ -152,7 +152,7 @@ def test_an_error_of_the_hosts_cluster_object_is_not_raised_in_the_caller(
     caller = connect()
     with pytest.raises(coordlib.CallLost):
         caller.service("who").name()
-    with pytest.raises(TransactionAborted), caller.transaction(timeout=60) as tx:
+    with pytest.raises(TransactionAborted), caller.transaction() as tx:
         open_transactions.append(tx)
         caller.service("who").name()
 
@@ -224,7 +224,7 @@ def test_a_conflict_in_a_service_runs_the_transaction_again(connect: Connect, mo
 
     host.host_services()
 
-    @caller.transactional(timeout=30)
+    @caller.transactional
     def buy() -> None:
         nonlocal attempt
         attempt += 1
@@ -267,7 +267,7 @@ def test_a_call_that_has_waited_too_long_for_a_thread_is_refused_without_running
     with pytest.raises(coordlib.Overloaded, match="waited too long"):
         cluster.service("stock").take(1)
     assert taken == []
-    with cluster.transaction(timeout=30) as tx:
+    with cluster.transaction() as tx:
         tx.enlist(rows)  # a transaction that has a branch bypasses the queue
         cluster.service("stock").take(2)
     assert taken == [2]
@@ -370,7 +370,7 @@ def test_a_transaction_in_progress_does_not_wait_behind_new_calls(
     cluster.host_services()
     stock = cluster.service("stock")
     with coordlib.independent(ThreadPoolExecutor(1)) as pool:
-        with cluster.transaction(timeout=30) as tx:
+        with cluster.transaction() as tx:
             if begins_with == "the service":
                 stock.take()
             else:
@@ -402,7 +402,7 @@ def test_a_host_that_closes_finishes_its_work_and_takes_no_more(connect: Connect
     old.host_services()
     who = caller.service("who")
     with coordlib.independent(ThreadPoolExecutor(2)) as pool:
-        with caller.transaction(timeout=20):
+        with caller.transaction():
             assert who.name() == "old"
             closed = pool.submit(old.close)
             wait_until_closing(old)
@@ -432,7 +432,7 @@ def test_a_callee_that_closes_joins_only_the_transactions_that_it_is_already_par
             else:
                 exported.receive(str(vote))
 
-    with caller.transaction(timeout=60):
+    with caller.transaction():
         call()
         callee.close(timeout=None, wait=False)
         with pytest.raises(coordlib.TransactionAborted, match="is closing"):
@@ -469,7 +469,7 @@ def test_a_call_waits_for_the_next_host(connect: Connect, monkeypatch: pytest.Mo
         return 0.01
 
     monkeypatch.setattr(service_calls, "backoff", short_backoff)
-    ask_in_a_transaction = caller.transactional(timeout=30)(caller.service("who").name)
+    ask_in_a_transaction = caller.transactional(caller.service("who").name)
     with ThreadPoolExecutor(1) as pool:
         name = pool.submit(ask_in_a_transaction)
         assert is_waiting.wait(30)

@@ -36,6 +36,7 @@ from coordlib.wire.messages import RequestKind
 from tests.support.clusters import ThreeMembers
 from tests.support.locks import run_simulated
 from tests.support.resources import OnePhaseStore, Store
+from tests.support.settings import TRANSACTION_TIMEOUT
 
 pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
@@ -324,7 +325,7 @@ def test_a_service_method_runs_in_the_transaction_of_its_caller(cluster: coordli
         def observe(self) -> None:
             with cluster.transaction() as tx:
                 observed.extend((tx.gtid, tx.state))
-                assert 0 < tx.remaining() <= 5
+                assert 0 < tx.remaining() <= TRANSACTION_TIMEOUT
 
         def doom(self) -> None:
             with cluster.transaction() as tx:

@@ -84,7 +84,7 @@ def call_with(cluster: coordlib.Cluster, request: pytest.FixtureRequest) -> Call
 
 def test_a_stale_read_aborts_even_if_its_error_is_caught(cluster: coordlib.Cluster, call_with: CallWith) -> None:
     for change, read in STALE.values():
-        with pytest.raises(TransactionAborted, match="cannot see the change"), cluster.transaction(timeout=60):
+        with pytest.raises(TransactionAborted, match="cannot see the change"), cluster.transaction():
             change(cluster)
             with pytest.raises(TransactionAborted, match=r"has read .*'\{a\}\w+'.*independent_calls"):
                 call_with(read)
@@ -93,13 +93,13 @@ def test_a_stale_read_aborts_even_if_its_error_is_caught(cluster: coordlib.Clust
 
 def test_a_read_of_something_else_is_accepted(cluster: coordlib.Cluster, call_with: CallWith) -> None:
     for change, read in HARMLESS.values():
-        with cluster.transaction(timeout=60):
+        with cluster.transaction():
             change(cluster)
             call_with(read)
 
 
 def test_a_change_counts_only_if_it_is_pending_at_the_call(cluster: coordlib.Cluster, call_with: CallWith) -> None:
-    with cluster.transaction(timeout=60) as tx:
+    with cluster.transaction() as tx:
         cluster.map("{a}prices")["milk"] = 1
         with suppress(KeyError), tx.savepoint():
             set_price(cluster)
@@ -111,7 +111,7 @@ def test_a_change_counts_only_if_it_is_pending_at_the_call(cluster: coordlib.Clu
 
 
 def test_independent_calls_may_read_the_old_value(cluster: coordlib.Cluster, call_with: CallWith) -> None:
-    with cluster.transaction(timeout=60), independent_calls():
+    with cluster.transaction(), independent_calls():
         set_price(cluster)
         call_with(read_price)
     assert read_price(cluster) == 80
@@ -155,7 +155,7 @@ def test_neither_many_reads_nor_a_long_failure_overflow_a_vote(cluster: coordlib
             cluster.map(f"{{a}}stock-{number}").get_many(range(number))
         tx.fail("x" * 5000)
 
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         cluster.counter("{a}sold").add(1)
         vote, _ = vote_of(cluster, handler)
     assert len(vote) <= size_bytes

@@ -176,7 +176,7 @@ def test_an_independent_block_that_ends_in_another_context_does_not_draw_it_into
 @pytest.mark.threads_only("the blocking adapter keeps the transaction object alive")
 def test_a_dropped_transaction_does_not_make_a_release_fail(cluster: coordlib.Cluster) -> None:
     # The outer transaction makes the test independent of how soon the dropped one is rolled back.
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         with cluster.lock("a"):
             cluster.transaction(propagation="requires_new").begin()
         with pytest.raises(UsageError, match="without commit"):

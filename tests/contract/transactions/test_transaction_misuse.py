@@ -67,7 +67,7 @@ async def test_tasks_that_enlist_one_resource_share_its_connection(cluster: coor
 @pytest.mark.slow
 def test_a_transaction_that_is_too_large_is_a_usage_error(cluster: coordlib.Cluster) -> None:
     files = cluster.map("files")
-    with pytest.raises(UsageError, match=r"rolled back.*entry_size_bytes_max"), cluster.transaction(timeout=60):
+    with pytest.raises(UsageError, match=r"rolled back.*entry_size_bytes_max"), cluster.transaction():
         for number in range(5):
             files[number] = bytes(1_000_000)
     assert not files

@@ -396,7 +396,7 @@ def test_a_wrong_estimate_of_the_cluster_time_fails_only_one_transaction(
     """Deadlines are based on an estimate of the cluster's clock, which is refreshed when a deadline is missed."""
 
     def transaction() -> None:
-        with cluster.transaction(timeout=30) as tx:
+        with cluster.transaction() as tx:
             for store in stores:
                 tx.enlist(store).append("row")
 
@@ -414,7 +414,7 @@ def test_a_transaction_commits_although_its_shard_is_hours_behind_another(
     # The shards' clocks can drift apart. Move the first shard's clock two hours ahead.
     node.run(ask_gen(node, RequestKind.COMMAND, Transactions.catch_up.encode(now_ms + 7_200_000)))
     for name in ("{a}", "{b}", "{c}", "{d}"):
-        with cluster.transaction(timeout=60) as tx:
+        with cluster.transaction() as tx:
             tx.enlist(stores[0]).append(name)
             cluster.map(name)["key"] = 1
         assert cluster.map(name).snapshot() == {"key": 1}
@@ -536,7 +536,7 @@ def test_a_resource_that_cannot_prepare_must_be_the_only_participant(
     orders, stock, calls = cluster.resource(Store("orders")), cluster.map("stock"), list[str]()
     cluster.participant("till")(service_of(pay=lambda: calls.append("pay")))
     cluster.host_services()
-    with cluster.lock("a") as grant, cluster.transaction(timeout=60) as tx:
+    with cluster.lock("a") as grant, cluster.transaction() as tx:
         uses: dict[str, Callable[[], object]] = {
             "database": lambda: tx.enlist(orders).append("row"),
             "same kind": lambda: tx.enlist(second).append("row"),
@@ -690,7 +690,7 @@ async def test_each_task_has_its_own_transaction(cluster: coordlib.AsyncCluster)
     accounts = cluster.map("accounts")
     await accounts.update(a=100, b=100)
 
-    @cluster.transactional(timeout=60)
+    @cluster.transactional
     async def transfer() -> None:
         await accounts.put("a", await accounts.get("a", 0) - 1)
         await accounts.put("b", await accounts.get("b", 0) + 1)

@@ -17,8 +17,6 @@ from coordlib.errors import TransactionAborted, UsageError
 from tests.support.programs import until
 from tests.support.services import call
 
-LONG_TIMEOUT = 60.0
-
 
 @dataclass
 class Ordered:
@@ -49,7 +47,7 @@ def test_locks_of_the_same_name_in_two_clusters_both_last_until_the_commit(
         with lock_of(first), lock_of(second):
             pass
 
-    with first.transaction(timeout=LONG_TIMEOUT):
+    with first.transaction():
         if is_callee:
             call(first, use_locks)
         else:
@@ -72,7 +70,7 @@ def test_a_cluster_shares_the_locks_and_the_commit_of_an_async_cluster(
     async def main() -> None:
         async with coordlib.AsyncCluster.from_env() as cluster:
             try:
-                async with cluster.transaction(timeout=LONG_TIMEOUT):
+                async with cluster.transaction():
                     async with cluster.lock("a") as grant:
                         pass
                     assert await asyncio.to_thread(endpoint) == grant.token
@@ -98,7 +96,7 @@ def test_a_cluster_shares_the_locks_and_the_commit_of_an_async_cluster(
 def test_a_write_through_another_object_is_refused_and_aborts(
     first: coordlib.Cluster, second: coordlib.Cluster, write: Callable[[Any], object]
 ) -> None:
-    with pytest.raises(TransactionAborted, match="another cluster object"), first.transaction(timeout=LONG_TIMEOUT):
+    with pytest.raises(TransactionAborted, match="another cluster object"), first.transaction():
         with pytest.raises(UsageError, match=r"coordlib\.independent"):
             write(second)
         assert "apple" not in second.map("stock")

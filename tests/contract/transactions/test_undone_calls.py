@@ -137,7 +137,7 @@ async def test_a_call_that_is_cancelled_while_it_waits_for_a_host_counts_as_unre
 ) -> None:
     monkeypatch.setattr("coordlib.api.transactions.calls.service_calls.HOST_WAIT_SHARE", 1)
     with pytest.raises(TransactionAborted, match=r"CancelledError.*expecting\(coordlib\.ServiceUnreachable\)"):
-        async with cluster.transaction(timeout=60):
+        async with cluster.transaction():
             with suppress(TimeoutError):
                 async with asyncio.timeout(0):
                     await cluster.service("billing").charge(1)

@@ -18,8 +18,3 @@ def cluster(solo: Members, cli: CommandLine) -> Cluster:
     """Point the command line at a single-member cluster, and return that member's cluster object."""
     cli.use(solo)
     return solo.clusters["solo"]
-
-
-@pytest.fixture(autouse=True)
-def _always_clean_environment(clean_environment: None) -> None:
-    """Apply `clean_environment` to every test in this folder."""

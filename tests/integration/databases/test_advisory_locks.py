@@ -57,7 +57,7 @@ def callee(cluster: coordlib.Cluster) -> Iterator[coordlib.Transaction]:
 def refused(cluster: coordlib.Cluster) -> Iterator[coordlib.Transaction]:
     with (
         pytest.raises(TransactionAborted, match="advisory lock"),
-        cluster.transaction(timeout=60),
+        cluster.transaction(),
         callee(cluster) as tx,
     ):
         yield tx
@@ -77,7 +77,7 @@ def test_a_lock_is_kept_until_the_branch_has_finished(
     cluster: coordlib.Cluster, postgres: Postgres, lock: str, unlock: str
 ) -> None:
     orders = register(cluster, postgres)
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         with callee(cluster) as tx:
             session = tx.enlist(orders)
             session.execute(text(f"SELECT {lock}"), {"key": -7})
@@ -135,7 +135,7 @@ def test_a_rollback_that_would_release_the_lock_of_an_earlier_commit_aborts(
 
 def test_a_lock_may_be_released_before_the_first_write(cluster: coordlib.Cluster, db: AnyDatabase) -> None:
     orders = register(cluster, db)
-    with cluster.transaction(timeout=60), callee(cluster) as tx:
+    with cluster.transaction(), callee(cluster) as tx:
         session = tx.enlist(orders)
         for statement in statements(db):
             session.execute(text(statement))
@@ -173,9 +173,9 @@ def test_a_transaction_level_lock_must_be_on_the_connection_that_writes(
 ) -> None:
     orders, lock = register(cluster, postgres), text("SELECT pg_advisory_xact_lock(7)")
     other = create_engine(postgres.url, poolclass=NullPool).connect()
-    with other, pytest.raises(coordlib.UsageError, match="not registered"), cluster.transaction(timeout=60):
+    with other, pytest.raises(coordlib.UsageError, match="not registered"), cluster.transaction():
         other.execute(lock)
-    with cluster.transaction(timeout=60), callee(cluster) as tx:
+    with cluster.transaction(), callee(cluster) as tx:
         tx.enlist(orders).execute(lock)
         tx.enlist(orders).add(Order(name="b"))
     assert postgres.rows() == ["b"]
@@ -201,7 +201,7 @@ def test_a_service_may_be_called_before_taking_an_advisory_lock_but_not_while_ho
         tx.enlist(orders).add(Order(name="audit"))
         reserve("under the lock")
         tx.enlist(orders).execute(unlock)
-    with cluster.transaction(timeout=60) as tx:
+    with cluster.transaction() as tx:
         reserve("before the lock")
         tx.enlist(orders).execute(lock)
         tx.enlist(orders).execute(unlock)
@@ -214,6 +214,6 @@ def test_an_unlock_on_a_plain_connection_aborts_after_a_write(cluster: coordlib.
         sql(tx.enlist(orders), lock)
         sql(tx.enlist(orders), INSERT, "a")
         sql(tx.enlist(orders), unlock)
-    with cluster.transaction(timeout=60) as tx:
+    with cluster.transaction() as tx:
         sql(tx.enlist(orders), INSERT, "b")
     assert (db.rows(), is_locked(db)) == (["b"], False)

@@ -255,7 +255,7 @@ def test_a_conflict_runs_the_function_again(run: Run) -> None:
             async with rows.engine.begin() as connection:
                 await connection.execute(text(statement))
 
-        @cluster.transactional(timeout=60, retries=1)
+        @cluster.transactional(retries=1)
         async def rename() -> None:
             nonlocal runs
             runs += 1
@@ -274,7 +274,7 @@ def test_a_conflict_runs_the_function_again(run: Run) -> None:
 def test_a_cancelled_task_rolls_back(run: Run) -> None:
     async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
         with pytest.raises(TimeoutError):
-            async with asyncio.timeout(None) as timeout, cluster.transaction(timeout=60) as tx:
+            async with asyncio.timeout(None) as timeout, cluster.transaction() as tx:
                 session = await tx.enlist(rows)
                 await session.execute(text("INSERT INTO async_row VALUES ('a')"))
                 timeout.reschedule(0)
@@ -347,7 +347,7 @@ def test_a_404_after_a_row_lock_aborts_the_caller_only_if_the_endpoint_has_writt
         callee = asgi_server(ASGIMiddleware(app, cluster, paths=["/"]))
         async with httpx.AsyncClient(transport=AsyncTransport("http://rows", transport=callee)) as client:
             with pytest.raises(TransactionAborted) if write else nullcontext():
-                async with cluster.transaction(timeout=60):
+                async with cluster.transaction():
                     for _ in range(1 if write else 2):
                         assert (await client.post("http://rows/")).status_code == 404
                         assert sql(postgres.observer, "SELECT name FROM async_row FOR UPDATE NOWAIT") == [("a",)]
@@ -372,7 +372,7 @@ def test_a_dead_connection_is_discarded_from_the_pool(run: Run, postgres: Postgr
 def test_losing_the_connection_before_the_vote_aborts_the_transaction(run: Run, postgres: Postgres) -> None:
     async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
         with pytest.raises(TransactionAborted, match="'rows'"):
-            async with cluster.transaction(timeout=60):
+            async with cluster.transaction():
                 await cluster.map("m").put("k", 1)
                 async with rows.engine.begin() as connection:
                     pid = await connection.scalar(text("INSERT INTO async_row VALUES ('a') RETURNING pg_backend_pid()"))
@@ -388,7 +388,7 @@ def test_acquiring_a_lock_after_a_statement_is_a_conflict_only_if_there_is_a_sna
 ) -> None:
     async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
         with pytest.raises(TransactionConflict, match="had taken its snapshot") if has_snapshot else nullcontext():
-            async with cluster.transaction(timeout=60) as tx:
+            async with cluster.transaction() as tx:
                 session = await tx.enlist(rows)
                 await session.execute(select(Row))
                 async with cluster.lock("rows"):
@@ -414,7 +414,7 @@ def test_an_advisory_lock_is_kept_on_the_sessions_connection_and_refused_on_anot
     lock, unlock = (text(f"SELECT pg_advisory_{verb}(:key)").bindparams(key=7) for verb in ("lock", "unlock"))
 
     async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
-        async with cluster.transaction(timeout=60) as tx:
+        async with cluster.transaction() as tx:
             session = await tx.enlist(rows)
             await session.execute(lock)
             session.add(Row(name="kept"))
@@ -423,7 +423,7 @@ def test_an_advisory_lock_is_kept_on_the_sessions_connection_and_refused_on_anot
             await cluster.map("m").put("k", 1)
         unregistered = create_async_engine(rows.engine.url, poolclass=NullPool)
         with pytest.raises(TransactionAborted, match="advisory lock"):
-            async with cluster.transaction(timeout=60) as tx, unregistered.connect() as other:
+            async with cluster.transaction() as tx, unregistered.connect() as other:
                 await other.execute(lock)
                 session = await tx.enlist(rows)
                 session.add(Row(name="refused"))

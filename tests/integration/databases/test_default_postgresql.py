@@ -33,7 +33,7 @@ def app(request: pytest.FixtureRequest, cluster: coordlib.Cluster, postgres: Pos
 
 
 def test_one_database_commits_with_locks_inside_and_around_the_transaction(app: Application) -> None:
-    with app.cluster.lock("outer"), app.cluster.transaction(timeout=60), app.cluster.lock("inner"):
+    with app.cluster.lock("outer"), app.cluster.transaction(), app.cluster.lock("inner"):
         save(app.session(), "a")
     assert app.db.rows() == ["a"]
     assert app.resource.prepared() == []  # recovery can search the database
@@ -61,10 +61,10 @@ def test_a_callee_reports_the_setting_to_its_caller(app: Application) -> None:
 def test_a_write_in_a_read_only_transaction_is_not_blamed_on_the_setting(app: Application) -> None:
     with (
         pytest.raises(coordlib.UsageError, match="read_only=True"),
-        app.cluster.transaction(timeout=60, read_only=True),
+        app.cluster.transaction(read_only=True),
     ):
         save(app.session(), "a")
-    with app.cluster.transaction(timeout=60, read_only=True):
+    with app.cluster.transaction(read_only=True):
         assert app.session().get(Order, "a") is None
 
 
@@ -78,7 +78,7 @@ def test_a_view_that_raised_is_not_blamed_on_the_setting(app: Application) -> No
 
     with (
         pytest.raises(coordlib.TransactionAborted, match="a view raised KeyError"),
-        app.cluster.transaction(timeout=60),
+        app.cluster.transaction(),
     ):
         site.test_client().get("/")
     assert app.db.rows() == []
@@ -89,7 +89,7 @@ def test_an_asynchronous_driver_needs_the_setting_only_for_two_phases(postgres: 
     async def main() -> None:
         engine = create_async_engine(postgres.url.replace("psycopg", driver))
         with closing(AsyncSQLAlchemy("orders", engine, is_durable=False)) as orders:
-            async with coordlib.AsyncCluster.local(transaction_timeout=60) as cluster:
+            async with coordlib.AsyncCluster.local() as cluster:
                 cluster.resource(orders)
                 async with cluster.transaction() as tx, cluster.lock("inner"):
                     (await tx.enlist(orders)).add(Order(name="a"))

@@ -76,7 +76,7 @@ class Client:
     async def post(self, tenant: str, action: str, name: str) -> None:
         is_joined = self.service.mode == "callee" and action != "look"
         with suppress(coordlib.TransactionAborted):
-            async with self.service.cluster.transaction(timeout=60) if is_joined else nullcontext():
+            async with self.service.cluster.transaction() if is_joined else nullcontext():
                 response = await self._http.post(f"/{tenant}/{action}/{name}")
                 self.responses[name] = response.status_code, response.json()
                 self.in_use.append(self.service.count_in_use())

@@ -1357,7 +1357,7 @@ def test_a_view_that_fails_after_locking_a_row_releases_it_and_can_be_called_aga
 ) -> None:
     register(ATOMIC_REQUESTS=is_atomic)
     add("a")
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         for ending in ("Http404", "400", "ValidationError"):
             call_view(cluster, lock_row, ending)
             assert not is_row_locked()
@@ -1371,7 +1371,7 @@ def test_a_view_that_fails_after_locking_and_writing_votes_no(
 ) -> None:
     register(ATOMIC_REQUESTS=True)
     add("a")
-    with pytest.raises(TransactionAborted), cluster.transaction(timeout=60):
+    with pytest.raises(TransactionAborted), cluster.transaction():
         call_view(cluster, lock_and_add, ending)
     assert rows() == ["a"]
 
@@ -1400,7 +1400,7 @@ def test_a_row_lock_does_not_hide_the_write_of_a_query(
     )
     run("CREATE OR REPLACE VIEW django_adding AS SELECT django_add()")
     add("a")
-    with pytest.raises(TransactionAborted), cluster.transaction(timeout=60):
+    with pytest.raises(TransactionAborted), cluster.transaction():
         call_view(cluster, lock_and_query, ending)
     assert rows() == ["a"]
 
@@ -1411,7 +1411,7 @@ def test_a_view_that_succeeds_keeps_its_row_locks_until_the_decision(
 ) -> None:
     register(ATOMIC_REQUESTS=True)
     add("a")
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         call_view(cluster, lock_row, "200")
         assert is_row_locked()
     until(lambda: not is_row_locked())
@@ -1439,7 +1439,7 @@ def test_an_advisory_lock_around_atomic_is_kept_until_the_commit(
     cluster: coordlib.Cluster, register: Register, unlock: Callable[[Any], object]
 ) -> None:
     register()
-    with cluster.transaction(timeout=60), connection.cursor() as cursor:
+    with cluster.transaction(), connection.cursor() as cursor:
         run("SELECT pg_advisory_lock(7)")
         with transaction.atomic():
             add("a")
@@ -1460,7 +1460,7 @@ def test_an_advisory_lock_on_another_connection_cannot_protect_a_write(
     with (
         contextlib.closing(connection.copy() if is_copy else connections["locks"]) as other,
         pytest.raises(TransactionAborted, match="advisory lock"),
-        cluster.transaction(timeout=60),
+        cluster.transaction(),
         other.cursor() as cursor,
     ):
         cursor.execute("SELECT pg_advisory_lock(7)")
@@ -1475,7 +1475,7 @@ def test_an_advisory_lock_is_freed_even_if_a_failed_transaction_cannot_unlock_it
     cluster: coordlib.Cluster, register: Register, fail: Callable[[], object]
 ) -> None:
     register(CONN_MAX_AGE=None)
-    with pytest.raises(django.db.Error), cluster.transaction(timeout=60):
+    with pytest.raises(django.db.Error), cluster.transaction():
         run("SELECT pg_advisory_lock(7)")
         try:
             fail()

@@ -161,7 +161,7 @@ def test_a_plain_edit_does_not_erase_a_withdrawal_whose_caller_is_still_working(
 
     edit = endpoint(lambda: change("batch", lambda item: "B7"))
     with ThreadPoolExecutor(2) as pool:
-        with cluster.transaction(timeout=60):
+        with cluster.transaction():
             call(cluster, endpoint(lambda: change("count", lambda item: item.count - 1)))
             with coordlib.independent():
                 edited = pool.submit(edit, {})
@@ -237,11 +237,11 @@ def test_a_view_that_reads_a_row_before_its_transaction_is_told_to_read_it_insid
 ) -> None:
     def read_first() -> None:
         item = stock.Item.objects.get(pk=1)
-        with cluster.transaction(timeout=60):
+        with cluster.transaction():
             item.save()
 
     def read_inside() -> None:
-        with cluster.transaction(timeout=60):
+        with cluster.transaction():
             stock.Item.objects.get(pk=1).save()
 
     def write_first() -> None:
@@ -264,7 +264,7 @@ def test_a_view_that_reads_a_row_before_its_transaction_is_told_to_read_it_insid
 def test_a_callee_that_only_looked_at_a_row_and_failed_does_not_abort_its_caller(
     stock: Any, cluster: coordlib.Cluster
 ) -> None:
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         call(cluster, endpoint(lambda: stock.Item.objects.get(pk=1), status=404))
         assert locked_rows(stock.Item) == set()
 

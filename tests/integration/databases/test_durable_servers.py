@@ -26,5 +26,5 @@ from tests.support.database_servers import running
 def test_a_server_takes_part_in_transactions_without_special_options(kind: Any, make_resource: Any) -> None:
     with running(kind) as server, closing(make_resource(server)) as orders, coordlib.local() as cluster:
         cluster.resource(orders)
-        with cluster.transaction(timeout=60) as tx:
+        with cluster.transaction() as tx:
             tx.enlist(orders).cursor().execute("SELECT 1")

@@ -169,7 +169,7 @@ def test_an_asynchronous_engine_is_guarded_until_it_is_marked(app: Application, 
     engine = create_async_engine(app.url.replace("psycopg", driver))
 
     async def write() -> None:
-        async with app.cluster.transaction(timeout=60), engine.begin() as connection:
+        async with app.cluster.transaction(), engine.begin() as connection:
             assert await connection.scalar(text("SELECT answer()")) == 42
             await connection.execute(text("SELECT add_a()"))
 
@@ -266,7 +266,7 @@ def test_a_job_whose_refusal_comes_too_late_to_abort_is_not_lost(
         return refuse(scope, reason, why)
 
     monkeypatch.setattr(Scope, "refuse", refuse_late)
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         job = pool.submit(cluster.map("jobs").put, "a", 1)
         is_refusing.wait(60)
     has_committed.set()
@@ -286,7 +286,7 @@ def test_a_request_can_be_exempted_around_and_inside_a_job(cluster: coordlib.Clu
         with coordlib.independent():
             client().get("http://shop/")
 
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         with coordlib.independent():
             pool.submit(client().get, "http://shop/").result()
         pool.submit(look_up).result()

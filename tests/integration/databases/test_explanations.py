@@ -28,7 +28,7 @@ def test_a_deadlock_is_logged_with_the_database_and_the_id(app: Application, cap
         sql(app.db.observer, INSERT, name)
     both_have_a_row = Barrier(2)
 
-    @app.cluster.transactional(timeout=60)
+    @app.cluster.transactional
     def lock_rows(first: str, second: str) -> None:
         session = app.session()
         session.execute(text("DELETE FROM item WHERE name = :name"), {"name": first})

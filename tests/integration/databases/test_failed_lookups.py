@@ -114,6 +114,6 @@ def test_the_same_applies_to_a_transaction_in_the_applications_own_middleware(
     app: Application, has_written: bool
 ) -> None:
     site = site_of(app, lambda session: save(session, "b") if has_written else session.close())
-    with pytest.raises(TransactionAborted) if has_written else nullcontext(), app.cluster.transaction(timeout=60):
+    with pytest.raises(TransactionAborted) if has_written else nullcontext(), app.cluster.transaction():
         assert site.test_client().post("/").status_code == 404
     assert free_rows(app) == ["a"]

@@ -142,7 +142,7 @@ def test_a_commit_that_the_standby_missed_waits_for_an_operator(
     replicated: ReplicatedPostgreSQL, callee: Callee, cli: CommandLine
 ) -> None:
     cluster = callee.cluster
-    with cluster.transaction(timeout=60) as tx:
+    with cluster.transaction() as tx:
         with cluster.export_transaction("POST") as call:
             call.receive(callee.request(call.header, "order"))
         replicated.catch_up()
@@ -168,7 +168,7 @@ def test_only_a_duplicate_from_before_the_failover_waits_for_an_operator(
     replicated: ReplicatedPostgreSQL, callee: Callee, cli: CommandLine
 ) -> None:
     cluster = callee.cluster
-    with cluster.transaction(timeout=60), cluster.export_transaction("POST") as call:
+    with cluster.transaction(), cluster.export_transaction("POST") as call:
         callee.request(call.header, "before")
         (gid,) = replicated.prepared()
         replicated.catch_up()

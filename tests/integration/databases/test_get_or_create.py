@@ -145,7 +145,7 @@ def test_concurrent_callers_of_get_or_create_all_get_the_row(app: Application, l
     def get_or_create(own: str) -> bool:
         waits = iter([barrier.wait, barrier.wait])  # only the first run keeps in step with the others
 
-        @app.cluster.transactional(retries=20, timeout=60)
+        @app.cluster.transactional(retries=20)
         def run() -> bool:
             with Session(app.engine) as session:
                 save(session, own)

@@ -99,7 +99,7 @@ def test_a_foreign_write_under_atomic_requests_is_not_committed_early(
 ) -> None:
     def view() -> None:
         sql(connection, "SELECT far.add() FROM pg_database LIMIT 1")
-        with cluster.transaction(timeout=20):
+        with cluster.transaction():
             sql(connection, "SELECT 1")
 
     register(ATOMIC_REQUESTS=True)

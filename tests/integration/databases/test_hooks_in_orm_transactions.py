@@ -55,7 +55,7 @@ def test_a_hook_needs_every_atomic_block_to_commit(cluster: coordlib.Cluster, re
 def test_a_hook_does_not_wait_for_a_block_that_will_not_run_it(cluster: coordlib.Cluster, register: Any) -> None:
     register()
     seen: list[str] = []
-    with cluster.transaction(timeout=LONG), transaction.atomic(), coordlib.independent():
+    with cluster.transaction(), transaction.atomic(), coordlib.independent():
         cluster.on_commit(partial(seen.append, "independent"))
         assert seen == ["independent"]
     transaction.set_autocommit(False)

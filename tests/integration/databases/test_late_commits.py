@@ -185,7 +185,7 @@ async def async_shop(adapter: str, postgres: Postgres) -> AsyncIterator[tuple[co
     engine = create_async_engine(postgres.url.replace("psycopg", driver or "psycopg"))
     resource = AsyncSQLAlchemy("orders", engine, is_durable=False) if driver else postgres.make()
     with closing(resource):
-        async with coordlib.AsyncCluster.local(transaction_timeout=60) as cluster:
+        async with coordlib.AsyncCluster.local() as cluster:
             yield cluster, cluster.resource(resource)
     await engine.dispose()
 
@@ -243,7 +243,7 @@ def test_the_options_of_a_connection_survive_the_wait(shop: Shop, postgres: Post
     with postgres.connect() as connection:
         connection.isolation_level = psycopg.IsolationLevel.SERIALIZABLE
         connection.read_only = True
-        with shop.cluster.lock("seat"), shop.cluster.transaction(timeout=60) as tx:
+        with shop.cluster.lock("seat"), shop.cluster.transaction() as tx:
             tx.enlist(shop.resource, using=connection)
             assert sql(connection, "SHOW transaction_isolation") == [("serializable",)]
             assert sql(connection, "SHOW transaction_read_only") == [("on",)]
@@ -270,7 +270,7 @@ def test_a_rollback_to_a_savepoint_from_before_the_lock_changes_nothing(
 
 def test_decorated_functions_are_covered(shop: Shop, postgres: Postgres, gate: Gate) -> None:
     @shop.cluster.locked("seat")
-    @shop.cluster.transactional(timeout=60)
+    @shop.cluster.transactional
     def sell(name: str) -> None:
         shop.execute(SELL.format(name))
 
@@ -363,7 +363,7 @@ def test_one_holders_transactions_do_not_wait_for_each_other(shop: Shop, postgre
     async def main() -> None:
         slow = asyncio.create_task(asyncio.to_thread(shop.run, "begin", SELL.format("first")))
         await asyncio.to_thread(until, lambda: gate.waiting)
-        inner = shop.cluster.transaction(timeout=60, propagation="requires_new")
+        inner = shop.cluster.transaction(propagation="requires_new")
         steps = ["begin", "INSERT INTO item VALUES ('outer')", inner, "INSERT INTO item VALUES ('inner')"]
         await asyncio.to_thread(shop.run, *steps)
         gate.open()
@@ -479,9 +479,9 @@ def test_on_mysql_the_lock_stays_taken_until_the_commit_has_finished(
 
 def test_on_mysql_only_a_write_under_a_lock_prepares(cluster: coordlib.Cluster, mysql_family: Maria) -> None:
     app = Application(cluster, mysql_family, "")
-    with cluster.transaction(timeout=60), cluster.lock("seat"):
+    with cluster.transaction(), cluster.lock("seat"):
         app.session().execute(text("SELECT * FROM item"))
-    with cluster.transaction(timeout=60), cluster.semaphore("pool", 2), cluster.lock("file", protects_rows=False):
+    with cluster.transaction(), cluster.semaphore("pool", 2), cluster.lock("file", protects_rows=False):
         save(app.session(), "a")
     assert cluster.stats()["transactions_here"]["counters"]["one_phase"] == 2
 
@@ -502,7 +502,7 @@ def test_on_mysql_a_lock_does_not_change_what_commits(
                 with ExitStack() as stack:
                     for lock in locks:
                         stack.enter_context(lock)
-                    stack.enter_context(cluster.transaction(timeout=60)).enlist(resource, using=connection)
+                    stack.enter_context(cluster.transaction()).enlist(resource, using=connection)
                     sql(connection, "INSERT INTO scratch VALUES (1)")
             except mysql_family.driver.Error, coordlib.TransactionAborted:
                 return False

@@ -691,7 +691,7 @@ def test_a_callee_does_not_vote_yes_for_a_branch_that_a_demoted_server_has_prepa
         set_read_only(True)
 
     resource = maria.register(cluster, maria.make(has_markers=False))
-    with pytest.raises(TransactionAborted, match="read-only"), cluster.transaction(timeout=60):
+    with pytest.raises(TransactionAborted, match="read-only"), cluster.transaction():
         services.call(cluster, handle)
     set_read_only(False)
     cluster.close()
@@ -880,7 +880,7 @@ def test_a_hung_server_does_not_block_the_statements_of_sqlalchemys_pool(
 
     app.resource.prepared()  # this checks the server on a connection of its own
     event.listen(app.engine, pool_event, run_statement)
-    with suppress(OperationalError), cluster.transaction(timeout=60), app.session() as session:
+    with suppress(OperationalError), cluster.transaction(), app.session() as session:
         save(session, "a")
     assert (len(errors), maria.rows()) == (1, ["a"] if pool_event == "reset" else [])
 

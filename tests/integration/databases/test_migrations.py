@@ -24,6 +24,7 @@ from coordlib.databases import SQLAlchemy
 from coordlib.testing.ports import free_port
 from coordlib.txn.gtid import BranchName, join_gtid, node_tag, postgresql_gid, resource_tag
 from tests.support.clusters import SECRET
+from tests.support.settings import clean_environment
 
 ROOT = Path(__file__).resolve().parents[3]
 TIMEOUT_SECONDS = 50
@@ -72,7 +73,7 @@ class Project:
     def __init__(self, directory: Path, url: URL, database: dict[str, Any]) -> None:
         self.directory = directory
         self.engine = create_engine(url, poolclass=NullPool, isolation_level="AUTOCOMMIT")
-        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("COORDLIB_")}
+        self.environment = clean_environment()
         self.environment["DJANGO_SETTINGS_MODULE"] = "settings"
         (directory / "shop/migrations").mkdir(parents=True)
         for name, source in FILES.items():

@@ -113,7 +113,7 @@ def test_a_handler_may_read_through_an_async_engine_but_not_write(
     engine = create_async_engine(postgres.url.replace("psycopg", driver), poolclass=NullPool)
 
     async def run(cluster: coordlib.AsyncCluster, statement: str) -> None:
-        block = cluster.transaction(timeout=60) if has_transaction else nullcontext()
+        block = cluster.transaction() if has_transaction else nullcontext()
         async with block, AsyncSession(engine) as session, session.begin():
             await session.execute(text(statement))
 
@@ -149,7 +149,7 @@ def test_a_handler_may_read_through_django_but_not_write(cluster: coordlib.Clust
 
     register()
     assert is_refused(cluster, write, view)
-    assert is_refused(cluster, cluster.transactional(timeout=60)(write), view)
+    assert is_refused(cluster, cluster.transactional(write), view)
     assert not is_refused(cluster, read_and_use_the_cursor, connect)
     assert sql(connection, "SELECT name FROM django_row") == [("cursor",)]
 

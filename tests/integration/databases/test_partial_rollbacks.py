@@ -38,7 +38,7 @@ class Shop:
         self.from_hooks: list[str] = []
 
     def transaction(self) -> coordlib.Transaction:
-        return self.cluster.transaction(timeout=60)
+        return self.cluster.transaction()
 
     @contextmanager
     def aborting(self, message: str) -> Iterator[coordlib.Transaction]:

@@ -96,7 +96,7 @@ def test_a_transaction_commits_while_requests_for_its_row_fill_the_pool(
     if isinstance(resource, SQLAlchemy):
         postgres.stack.callback(resource.engine.dispose)
     orders: Any = postgres.register(cluster, resource)
-    with cluster.transaction(timeout=20) as tx:
+    with cluster.transaction() as tx:
         cluster.map("m")["k"] = 1
         tx.enlist(orders).execute(text(WRITE) if isinstance(resource, SQLAlchemy) else WRITE)
         rival = queue_rival(pooler)
@@ -112,7 +112,7 @@ def test_an_asynchronous_transaction_commits_while_the_pool_is_full(
         with closing(resource):
             async with coordlib.AsyncCluster.local() as cluster:
                 cluster.resource(resource)
-                async with cluster.transaction(timeout=20) as tx:
+                async with cluster.transaction() as tx:
                     await cluster.map("m").put("k", 1)
                     await (await tx.enlist(resource)).execute(statement)
                     rival = queue_rival(pooler)
@@ -141,7 +141,7 @@ def test_django_commits_while_the_pool_is_full(
     postgres: Postgres, pooler: PgBouncer, cluster: coordlib.Cluster, register: Callable[..., Django]
 ) -> None:
     register(HOST=str(pooler.directory), finish_via=SECOND_POOL)
-    with cluster.transaction(timeout=20):
+    with cluster.transaction():
         cluster.map("m")["k"] = 1
         sql(connections["default"], WRITE)
         rival = queue_rival(pooler)
@@ -154,7 +154,7 @@ def test_the_option_does_not_apply_to_a_test_database_of_django(
     postgres: Postgres, pooler: PgBouncer, cluster: coordlib.Cluster, register: Callable[..., Django]
 ) -> None:
     register(HOST=str(pooler.directory), TEST={"NAME": "postgres"}, finish_via={"dbname": "template1"})
-    with cluster.transaction(timeout=20):
+    with cluster.transaction():
         cluster.map("m")["k"] = 1
         sql(connections["default"], WRITE)
     assert postgres.rows() == ["a"]
@@ -209,7 +209,7 @@ def test_only_a_transaction_that_must_prepare_is_refused_without_the_option(
 def test_a_pool_in_session_mode_can_name_itself(postgres: Postgres, cluster: coordlib.Cluster) -> None:
     pooler = postgres.stack.enter_context(running(partial(PgBouncer, postgres.server, mode="session", size=8)))
     orders = postgres.register(cluster, postgres.make(host=str(pooler.directory), finish_via=SAME_POOL))
-    with cluster.transaction(timeout=20) as tx:
+    with cluster.transaction() as tx:
         cluster.map("m")["k"] = 1
         tx.enlist(orders).execute(WRITE)
     assert postgres.rows() == ["a"]
@@ -312,7 +312,7 @@ def test_a_listener_that_would_bypass_the_option_is_refused(cluster: coordlib.Cl
     postgres.stack.callback(engine.dispose)
     event.listen(engine, "do_connect", lambda *_: postgres.connect())
     orders = postgres.register(cluster, SQLAlchemy("orders", engine, is_durable=False, finish_via=SECOND_POOL))
-    with pytest.raises(coordlib.ConfigError, match="do_connect"), cluster.transaction(timeout=20) as tx:
+    with pytest.raises(coordlib.ConfigError, match="do_connect"), cluster.transaction() as tx:
         tx.enlist(orders).execute(text(WRITE))
 
 

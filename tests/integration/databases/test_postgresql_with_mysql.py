@@ -22,11 +22,11 @@ def resources(cluster: coordlib.Cluster, postgres: Postgres, mysql: Maria) -> li
 def test_both_commit_unless_either_votes_no(
     cluster: coordlib.Cluster, resources: list[Any], postgres: Postgres, mysql: Maria
 ) -> None:
-    with cluster.transaction(timeout=60) as tx:
+    with cluster.transaction() as tx:
         for resource in resources:
             sql(tx.enlist(resource), INSERT, "a")
     for failing in resources:
-        with pytest.raises(coordlib.TransactionAborted), cluster.transaction(timeout=60) as tx:
+        with pytest.raises(coordlib.TransactionAborted), cluster.transaction() as tx:
             for resource in resources:
                 sql(tx.enlist(resource), INSERT, "b")
             with suppress(tx.enlist(failing).IntegrityError):
@@ -47,7 +47,7 @@ def test_recovery_commits_on_a_mysql_server_that_was_down_at_the_decision(
 
     monkeypatch.setattr(commit, "_decide_body", crash_and_decide)
     try:
-        with cluster.transaction(timeout=60) as tx:
+        with cluster.transaction() as tx:
             for resource in resources:
                 sql(tx.enlist(resource), INSERT, "a")
         assert tx.unfinished

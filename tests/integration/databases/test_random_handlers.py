@@ -213,7 +213,7 @@ class Comparison:
         async def run() -> list[object] | None:
             trace = None
             with suppress(coordlib.UsageError, ZeroDivisionError):
-                async with self._cluster.transaction(timeout=60):
+                async with self._cluster.transaction():
                     trace = await greenlet_spawn(handle, _blocking(self._engines[1]), steps)
                     self._cluster.map("m")["k"] = 1  # a second participant forces a two-phase commit
                     if not commit:
@@ -228,7 +228,7 @@ class Comparison:
 
         async def run() -> bool:
             with suppress(coordlib.TransactionAborted):
-                async with self._cluster.transaction(timeout=60):
+                async with self._cluster.transaction():
                     await greenlet_spawn(handler.run, turns)
                 return True
             return False

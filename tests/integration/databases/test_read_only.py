@@ -23,7 +23,7 @@ pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
 @pytest.fixture
 def cluster() -> Iterator[coordlib.Cluster]:
-    with coordlib.local(transaction_timeout=60) as cluster:
+    with coordlib.local() as cluster:
         yield cluster
 
 
@@ -70,7 +70,7 @@ def test_a_session_can_only_read(app: Application) -> None:
 
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
 def test_an_asynchronous_session_can_only_read(postgres: Postgres, driver: str) -> None:
-    cluster = coordlib.AsyncCluster.local(transaction_timeout=60)
+    cluster = coordlib.AsyncCluster.local()
     engine = create_async_engine(postgres.url.replace("psycopg", driver))
 
     @cluster.transactional(read_only=True)

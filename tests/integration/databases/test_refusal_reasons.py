@@ -176,7 +176,7 @@ def test_a_refusal_in_a_callee_keeps_the_class_and_code_of_its_mistake(
 
 
 def test_a_commit_that_is_turned_down_raises_a_refusal(app: Application) -> None:
-    with pytest.raises(TransactionRefused) as caught, app.cluster.transaction(read_only=True, timeout=60):
+    with pytest.raises(TransactionRefused) as caught, app.cluster.transaction(read_only=True):
         save(app.session(), "a")
     assert (caught.value.reason, app.db.rows()) == ("configuration", [])
 

@@ -90,7 +90,7 @@ def test_a_raw_connection_has_its_documented_cost(
     with db.connect(**address) as connection:
         for name in ("warm-up", "counted"):
             proxy.round_trips = 0
-            with cluster.transaction(timeout=60) as tx:
+            with cluster.transaction() as tx:
                 cluster.map("m")["k"] = 1
                 sql(tx.enlist(resource, using=connection), INSERT, name)
         assert proxy.round_trips == expected
@@ -115,7 +115,7 @@ def test_a_session_that_commits_once_has_its_documented_cost(
     db.register(cluster, SQLAlchemy("orders", engine, is_durable=False))
     for name in ("warm-up", "counted"):
         proxy.round_trips = 0
-        with cluster.transaction(timeout=60), Session(engine) as session:
+        with cluster.transaction(), Session(engine) as session:
             cluster.map("m")["k"] = 1
             handler(session, name)
     assert (proxy.round_trips, db.rows()) == (expected, ["counted", "warm-up"])
@@ -132,7 +132,7 @@ def test_an_async_session_that_commits_once_costs_as_much_as_a_raw_connection(
             db.stack.callback(cluster.resource(AsyncSQLAlchemy("orders", engine, is_durable=False)).close)
             for name in ("warm-up", "counted"):
                 proxy.round_trips = 0
-                async with cluster.transaction(timeout=60), AsyncSession(engine) as session:
+                async with cluster.transaction(), AsyncSession(engine) as session:
                     await cluster.map("m").put("k", 1)
                     await session.run_sync(commit_once, name)
         round_trips = proxy.round_trips

@@ -16,7 +16,6 @@ from coordlib.databases import AsyncSQLAlchemy, SQLAlchemy
 from coordlib.errors import TransactionConflict
 from tests.support.databases import Postgres, sql
 from tests.support.services import call
-from tests.support.web_shop import LONG
 
 pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
@@ -36,7 +35,7 @@ def overtake(postgres: Postgres) -> None:
 def check_conflict(cluster: coordlib.Cluster, postgres: Postgres, phases: int, work: Callable[[Any], object]) -> None:
     with (
         pytest.raises(TransactionConflict, match="could not serialize") as caught,
-        cluster.transaction(timeout=LONG) as tx,
+        cluster.transaction() as tx,
     ):
         if phases == 2:
             cluster.map("sales")["count"] = 1
@@ -101,7 +100,7 @@ def test_a_failed_commit_with_sqlalchemy_is_a_conflict_that_is_not_retried_by_de
 
     check_conflict(cluster, postgres, phases, work)
     with pytest.raises(TransactionConflict):
-        cluster.transactional(timeout=LONG)(work)(None)
+        cluster.transactional(work)(None)
     assert postgres.rows() == ["rival0", "rival1"]
 
 
@@ -113,7 +112,7 @@ def test_a_failed_commit_is_a_conflict_with_an_async_engine(postgres: Postgres, 
         async with coordlib.AsyncCluster.local() as cluster:
             resource = cluster.resource(AsyncSQLAlchemy("orders", engine, is_durable=False))
             postgres.stack.callback(resource.close)
-            async with cluster.transaction(timeout=LONG):
+            async with cluster.transaction():
                 if phases == 2:
                     await cluster.map("sales").put("count", 1)
                 async with engine.begin() as connection:

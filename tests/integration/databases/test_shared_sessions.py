@@ -105,7 +105,7 @@ def test_in_an_event_loop_the_outcome_also_reaches_objects_that_the_application_
     app: Application, session: Session
 ) -> None:
     async def main() -> int:
-        async with app.cluster.transaction(timeout=60):
+        async with app.cluster.transaction():
             wallet = spend(session)
             plain(session.refresh, wallet)
         return wallet.balance

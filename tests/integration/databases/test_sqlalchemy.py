@@ -528,7 +528,7 @@ def test_an_independent_transaction_needs_its_own_session(app: Application) -> N
     with app.aborting():
         outer = app.session()
         outer.execute(INSERT, {"name": "outer"})
-        with app.cluster.transaction(propagation="requires_new", timeout=60), app.session() as inner:
+        with app.cluster.transaction(propagation="requires_new"), app.session() as inner:
             assert inner.scalar(COUNT) == 0
             save(inner, "inner")
         for use in partial(outer.scalar, COUNT), partial(outer.add, Order(name="stray")):
@@ -584,7 +584,7 @@ def test_a_scoped_session_in_a_service_carries_nothing_over_to_another_transacti
     with app.committing():
         orders.add("a")
         assert orders.exists("a")
-        with pytest.raises(coordlib.ServiceError), app.cluster.transaction(propagation="requires_new", timeout=60):
+        with pytest.raises(coordlib.ServiceError), app.cluster.transaction(propagation="requires_new"):
             assert not orders.exists("a")
             orders.fail()
         orders.add("b")
@@ -756,7 +756,7 @@ def test_a_function_that_uses_a_session_is_retried_only_on_request(app: Applicat
     for retries, run_count in (None, 1), (1, 2):
         runs.clear()
         sql(app.db.observer, "DELETE FROM item")
-        app.cluster.transactional(retries=retries, timeout=60)(work)()
+        app.cluster.transactional(retries=retries)(work)()
         assert (len(runs), app.db.rows()) == (run_count, ["a"])
     holder.release()
 
@@ -770,8 +770,8 @@ def test_a_function_that_has_used_a_session_can_call_once_per_unless_it_asks_for
         return app.cluster.once_per("a", 600)
 
     with pytest.raises(coordlib.UsageError, match="may retry"):
-        app.cluster.transactional(retries=1, timeout=60)(work)()
-    assert app.cluster.transactional(timeout=60)(work)()
+        app.cluster.transactional(retries=1)(work)()
+    assert app.cluster.transactional(work)()
 
 
 # --- registration -----------------------------------------------------------------------------------------
@@ -946,7 +946,7 @@ def test_a_commit_on_mariadb_keeps_a_write_that_is_hidden_in_a_view(app: Applica
 
 @pytest.mark.parametrize("app", ["pymysql", "mysqldb"], indirect=True)
 def test_a_commit_on_mariadb_ends_the_snapshot_if_all_earlier_writes_were_rolled_back(app: Application) -> None:
-    with app.cluster.transaction(timeout=60), app.session() as session:
+    with app.cluster.transaction(), app.session() as session:
         session.execute(text("INSERT INTO item VALUES ('undone')"))
         session.rollback()
         assert session.scalar(text("SELECT name FROM item")) is None

@@ -273,10 +273,10 @@ def test_an_asynchronous_session_is_also_told_to_read_inside_the_transaction(pos
             with locking_rows():
                 stock = await session.get_one(Stock, 1)
                 with pytest.raises(coordlib.TransactionRefused, match="stock is one of the locked tables"):
-                    async with cluster.transaction(timeout=60):
+                    async with cluster.transaction():
                         stock.count = 0
                 await session.rollback()
-                async with cluster.transaction(timeout=60):
+                async with cluster.transaction():
                     await session.execute(update(Stock).filter_by(number=1).values(count=total + 5))
                     await session.commit()
         await engine.dispose()

@@ -32,7 +32,7 @@ from coordlib.errors import UsageError
 from tests.support.databases import Postgres
 from tests.support.engines import Application, save
 from tests.support.programs import until
-from tests.support.web_shop import LONG, ORIGIN, Undo
+from tests.support.web_shop import ORIGIN, Undo
 
 pytestmark = [
     pytest.mark.usefixtures("long_commit_timeouts"),
@@ -149,7 +149,7 @@ def test_a_body_can_read_but_not_write(shop: Application, serve: Serve, has_comm
     reads = [query, partial(cluster.map("m").get, "k"), read_in_transaction, partial(request, "GET")]
     writes = [partial(add, shop, "late"), partial(cluster.map("m").put, "k", 1), cluster.transactional(query)]
     writes += [partial(request, "POST"), partial(in_pool, writes[0])]
-    with cluster.transaction(timeout=LONG):
+    with cluster.transaction():
         read = serve(streaming(shop, *reads, partial(in_pool, query), *writes))
         body = b"" if has_committed else read()
     assert (body or read()) == b"+++++-----"
@@ -164,7 +164,7 @@ def test_the_hooks_and_messages_of_a_body_follow_the_outcome_and_can_write(
         publish = partial(add, shop, "task")
         defer("task", publish) if is_deferring() else publish()
 
-    with suppress(Undo), shop.cluster.transaction(timeout=LONG):
+    with suppress(Undo), shop.cluster.transaction():
         read = serve(streaming(shop, send_task, partial(shop.cluster.on_commit, partial(add, shop, "hook"))))
         if ending != "commit first":
             assert (read(), shop.db.rows()) == (b"++", [])
@@ -185,7 +185,7 @@ def test_an_independent_block_can_span_several_chunks(shop: Application, serve: 
         with pytest.raises(UsageError):
             add(shop, "late")
 
-    with suppress(Undo), shop.cluster.transaction(timeout=LONG):
+    with suppress(Undo), shop.cluster.transaction():
         assert serve(body)() == b"ab"
         raise Undo
     assert shop.db.rows() == ["audit"]
@@ -199,7 +199,7 @@ def test_a_body_cannot_write_through_djangos_orm(shop: Application, serve: Serve
 
     register()
     steps = [partial(execute, "SELECT name FROM django_row"), partial(execute, "INSERT INTO django_row VALUES ('a')")]
-    with shop.cluster.transaction(timeout=LONG):
+    with shop.cluster.transaction():
         assert serve(streaming(shop, *steps))() == b"+-"
 
 
@@ -208,7 +208,7 @@ def test_a_wsgi_response_cannot_write_when_it_is_closed(shop: Application) -> No
         def close(self) -> None:
             add(shop, "late")
 
-    with pytest.raises(UsageError, match="after the response"), shop.cluster.transaction(timeout=LONG):
+    with pytest.raises(UsageError, match="after the response"), shop.cluster.transaction():
         over_wsgi(shop.cluster, lambda: Body([b"done"]))()
     assert shop.db.rows() == []
 
@@ -234,7 +234,7 @@ def test_a_dependency_cannot_write_after_the_vote_but_an_outer_middleware_can(sh
     async def accept(*arguments: Any) -> None:
         await asyncio.create_task(outer(*arguments), context=Context())
 
-    with suppress(Undo), shop.cluster.transaction(timeout=LONG):
+    with suppress(Undo), shop.cluster.transaction():
         asyncio.run(post(accept))
         raise Undo
     assert shop.db.rows() == ["http.response.body", "http.response.start", "outer"]
@@ -258,7 +258,7 @@ def test_a_body_can_stream_the_rows_of_an_asynchronous_session(shop: Application
     async def main() -> None:
         async with coordlib.AsyncCluster.local() as cluster:
             shop.db.stack.callback(cluster.resource(AsyncSQLAlchemy("stock", engine, is_durable=False)).close)
-            async with cluster.transaction(timeout=LONG):
+            async with cluster.transaction():
                 assert (await post(ASGIMiddleware(web, cluster, paths=["/"]))).text == "a"
         await engine.dispose()
 

@@ -135,7 +135,7 @@ def test_one_thread_sends_each_phase_to_all_servers_before_it_waits(
         for name in "ab"
     ]
     monkeypatch.setattr(PsycopgConnection, "execute", recording_execute)
-    with cluster.transaction(timeout=60) as tx, independent_calls():
+    with cluster.transaction() as tx, independent_calls():
         for resource in resources:
             sql = f"INSERT INTO item VALUES ('{resource.name}')" if writes else "SELECT 1"
             tx.enlist(resource).execute(text(sql) if kind == "sqlalchemy" else sql)
@@ -185,7 +185,7 @@ def test_background_cleanup_does_not_share_a_connection_with_the_application(
         stack.callback(may_roll_back.set)
         monkeypatch.setattr(PsycopgConnection, "commit", interrupted)
         monkeypatch.setattr(PostgreSQLBranch, "rollback", late)
-        with pytest.raises(KeyboardInterrupt), cluster.transaction(timeout=60) as tx:
+        with pytest.raises(KeyboardInterrupt), cluster.transaction() as tx:
             tx.enlist(orders, using=own).execute("INSERT INTO item VALUES ('a')")
         assert own.closed
     assert postgres.rows() == ["a"]
@@ -195,7 +195,7 @@ def test_a_dropped_transaction_shares_no_connection_with_the_application(
     cluster: coordlib.Cluster, orders: PostgreSQL, postgres: Postgres
 ) -> None:
     with contextlib.closing(postgres.connect()) as own:
-        tx = cluster.transaction(timeout=60).begin()
+        tx = cluster.transaction().begin()
         tx.enlist(orders, using=own).execute("INSERT INTO item VALUES ('a')")
         del tx
         assert own.closed
@@ -227,7 +227,7 @@ def test_a_task_cancelled_while_it_enlists_gets_its_connection_back(maria: Maria
             async with coordlib.AsyncCluster.local() as cluster:
                 cluster.resource(bills)
                 with pytest.raises(asyncio.CancelledError):
-                    async with cluster.transaction(timeout=60) as tx:
+                    async with cluster.transaction() as tx:
                         await tx.enlist(bills, using=own)
                 task.uncancel()
                 insert(own, "a")
@@ -274,7 +274,7 @@ def test_background_cleanup_does_not_share_a_pymysql_connection(
 ) -> None:
     """PyMySQL connections are not thread-safe, so the cleanup thread and the application must never share one."""
     with maria.connect() as own:
-        with pytest.raises(Signal), cluster.transaction(timeout=60) as tx:
+        with pytest.raises(Signal), cluster.transaction() as tx:
             insert(tx.enlist(bills, using=own), "a")
             cluster.map("stock")["a"] = 1
         was_open = own.open
@@ -305,7 +305,7 @@ def test_background_cleanup_does_not_roll_back_the_next_sqlalchemy_transaction(
         cluster = coordlib.local()
         orm = cluster.resource(SQLAlchemy("orm", engine, is_durable=False))
         with cluster, Session(engine) if kind == "session" else engine.connect() as own:
-            with pytest.raises(Signal), cluster.transaction(timeout=60), own.begin():
+            with pytest.raises(Signal), cluster.transaction(), own.begin():
                 own.execute(a)
                 cluster.map("stock")["a"] = 1
             own.rollback()
@@ -322,7 +322,7 @@ def test_background_cleanup_does_not_roll_back_the_next_sqlalchemy_transaction(
         orm = cluster.resource(AsyncSQLAlchemy("orm", engine, is_durable=False))
         async with cluster, AsyncSession(engine) if kind == "session" else engine.connect() as own:
             with pytest.raises(Signal):
-                async with cluster.transaction(timeout=60), own.begin():
+                async with cluster.transaction(), own.begin():
                     await own.execute(a)
                     await cluster.map("stock").put("a", 1)
             await own.rollback()
@@ -354,7 +354,7 @@ def test_an_async_block_that_never_exits_closes_the_applications_connection(post
             coordlib.AsyncCluster.local() as cluster,
         ):
             orders = cluster.resource(postgres.make("orders"))
-            tx, has_ended = cluster.transaction(timeout=60), asyncio.Event()
+            tx, has_ended = cluster.transaction(), asyncio.Event()
             await tx.__aenter__()
             await tx.enlist(orders, using=own)
             tx.on_abort(partial(asyncio.get_running_loop().call_soon_threadsafe, has_ended.set))
@@ -485,16 +485,16 @@ def test_a_transaction_is_retried_only_if_its_snapshot_predates_its_lock(
     def rival() -> None:
         calls.append(None)
         if len(calls) == 1:
-            with cluster.transaction(propagation="requires_new", timeout=60) as tx, cluster.lock("rows"):
+            with cluster.transaction(propagation="requires_new") as tx, cluster.lock("rows"):
                 insert(tx.enlist(resource), "a")
 
-    assert cluster.transactional(timeout=60)(count_under_a_lock)(cluster, resource, before, rival) == 1
+    assert cluster.transactional(count_under_a_lock)(cluster, resource, before, rival) == 1
     assert len(calls) == runs
 
 
 def test_a_lock_asks_an_asynchronous_connection_for_its_snapshot(postgres: Postgres) -> None:
     async def main(orders: PostgreSQL) -> None:
-        async with coordlib.AsyncCluster.local() as cluster, cluster.transaction(timeout=60) as tx:
+        async with coordlib.AsyncCluster.local() as cluster, cluster.transaction() as tx:
             connection = await tx.enlist(cluster.resource(orders))
             await connection.execute(REPEATABLE)
             async with cluster.lock("a"):
@@ -728,7 +728,7 @@ def test_an_option_that_cannot_apply_is_refused(postgres: Postgres) -> None:
 
     async def enlist_in_a_task() -> None:
         with contextlib.closing(postgres.make("db", configure=id)) as resource:
-            async with coordlib.AsyncCluster.local() as cluster, cluster.transaction(timeout=60) as tx:
+            async with coordlib.AsyncCluster.local() as cluster, cluster.transaction() as tx:
                 await tx.enlist(cluster.resource(resource))
 
     for option, use in (
@@ -774,7 +774,7 @@ def test_an_interrupted_commit_of_sqlite_frees_the_file(cluster: coordlib.Cluste
         with pytest.raises(coordlib.TransactionOutcomeUnknown), cluster.transaction() as tx:
             connection: Any = tx.enlist(resource).cursor().connection
             connection.commit = interrupt
-        with cluster.transaction(timeout=30) as tx:
+        with cluster.transaction() as tx:
             tx.enlist(resource)
 
 

@@ -50,7 +50,7 @@ def subjects() -> Iterator[list[str]]:
 
 
 def test_mail_is_sent_after_the_commit_as_it_was_written(cluster: Cluster, subjects: list[str]) -> None:
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         with translation.override("de"):
             assert mail.send_mail(translation.gettext_lazy("Monday"), *LETTER, html_message="<p>Danke.</p>") == 1
         assert mail.send_mass_mail([("one", *LETTER), ("two", *LETTER)]) == 2
@@ -68,7 +68,7 @@ def test_an_abort_drops_mail_except_for_error_reports_and_independent_mail(
     cluster: Cluster, subjects: list[str]
 ) -> None:
     settings.SECRET_KEY = "test"  # the report lists every setting; the fixture undoes this
-    with pytest.raises(TransactionAborted), cluster.transaction(timeout=60) as tx:
+    with pytest.raises(TransactionAborted), cluster.transaction() as tx:
         mail.send_mail("receipt", *LETTER)
         with coordlib.independent():
             mail.send_mail("alert", *LETTER)
@@ -79,7 +79,7 @@ def test_an_abort_drops_mail_except_for_error_reports_and_independent_mail(
 
 
 def test_the_sender_learns_of_an_invalid_header_or_address(cluster: Cluster) -> None:
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         with pytest.raises(ValueError, match="Header values"):
             mail.send_mail("two\nlines", *LETTER)
         with pytest.raises(ValueError, match="Invalid address"):
@@ -105,7 +105,7 @@ def test_mail_is_retried_without_repeating_what_was_sent_or_refused(
             return replies[name].pop(0)
 
     server = Controller(Inbox(), "127.0.0.1", free_port(), ready_timeout=60, server_hostname="localhost")
-    with override_settings(EMAIL_PORT=server.port), cluster.transaction(timeout=60):
+    with override_settings(EMAIL_PORT=server.port), cluster.transaction():
         letters = [("receipt", "", "shop@example.com", [f"{name}@example.com"]) for name in replies]
         mail.send_mass_mail(letters, fail_silently=fail_silently)
     server.start()
@@ -122,7 +122,7 @@ def test_a_failure_that_another_backend_hides_is_logged(cluster: Cluster, caplog
         def send_messages(self, messages: Any) -> int:
             return 0
 
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         mail.send_mail("receipt", *LETTER, connection=Silent(fail_silently=True))
     assert "sent 0 of 1" in caplog.text
 
@@ -134,7 +134,7 @@ def test_a_new_backend_is_deferred_unless_it_is_known_to_use_the_database(cluste
         def send_messages(self, messages: Any) -> None:
             senders.append(type(self).__module__)
 
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         for module in ("shop.mail", "mailer.backend"):
             backend = type("Backend", (Mixin, BaseEmailBackend), {"__module__": module})
             mail.send_mail("receipt", *LETTER, connection=backend())

@@ -78,7 +78,7 @@ def q(redis_socket: Path) -> Iterator[Queues]:
 
 @contextmanager
 def aborting(cluster: Cluster) -> Iterator[None]:
-    with pytest.raises(ZeroDivisionError), cluster.transaction(timeout=60):
+    with pytest.raises(ZeroDivisionError), cluster.transaction():
         yield
         raise ZeroDivisionError
 
@@ -108,7 +108,7 @@ def send_workflows(q: Queues) -> list[tuple[Callable[[int], object], object]]:
 
 
 def test_workers_receive_tasks_only_after_the_commit(cluster: Cluster, q: Queues) -> None:
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         workflows = send_workflows(q)
         retried = q.celery_retry.delay()
         assert q.redis.keys() == []
@@ -149,7 +149,7 @@ def test_a_view_that_handles_celerys_timeout_can_still_commit(cluster: Cluster, 
 
 
 def test_delayed_tasks_keep_their_delay(cluster: Cluster, q: Queues) -> None:
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         q.celery_echo.apply_async([1], countdown=3600)
         job = q.rq.enqueue_in(timedelta(hours=1), echo, 1)
         q.dramatiq_echo.send_with_options(args=(1,), delay=3_600_000)
@@ -162,7 +162,7 @@ def test_delayed_tasks_keep_their_delay(cluster: Cluster, q: Queues) -> None:
 
 
 def test_the_sender_gets_serialisation_errors(cluster: Cluster, q: Queues) -> None:
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         for library in LIBRARIES.values():
             with pytest.raises(Exception, match=r"serializable|pickle"):
                 library.send(q, threading.Lock())
@@ -182,7 +182,7 @@ def test_independent_tasks_are_sent_at_once(cluster: Cluster, q: Queues, name: s
 
 
 def test_tasks_from_a_thread_pool_wait_too(cluster: Cluster, q: Queues) -> None:
-    with ThreadPoolExecutor(1) as pool, cluster.transaction(timeout=60):
+    with ThreadPoolExecutor(1) as pool, cluster.transaction():
         for library in LIBRARIES.values():
             pool.submit(library.send, q, 1).result()
         assert q.redis.keys() == []
@@ -192,7 +192,7 @@ def test_tasks_from_a_thread_pool_wait_too(cluster: Cluster, q: Queues) -> None:
 def test_tasks_are_published_when_the_broker_accepts_them_again(
     cluster: Cluster, q: Queues, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         for library in LIBRARIES.values():
             library.send(q, 1)
         q.redis.config_set("min-replicas-to-write", 1)
@@ -270,7 +270,7 @@ def test_signals_and_middleware_run_once_in_the_request(cluster: Cluster, q: Que
 
     q.dramatiq.add_middleware(AddTenant())
     before_task_publish.connect(add_tenant)
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         tenant = "acme"
         q.celery_echo.delay(1)
         q.dramatiq_echo.send(1)
@@ -301,7 +301,7 @@ def unique(request: pytest.FixtureRequest, q: Queues, monkeypatch: pytest.Monkey
 
 def test_a_unique_task_is_refused_even_if_it_is_eager(cluster: Cluster, q: Queues, unique: Any) -> None:
     make_eager(q)
-    with pytest.raises(TransactionRefused, match="unique task"), cluster.transaction(timeout=60):
+    with pytest.raises(TransactionRefused, match="unique task"), cluster.transaction():
         unique.delay(1)
 
 
@@ -309,19 +309,19 @@ def test_a_unique_task_is_refused_before_it_takes_its_lock(cluster: Cluster, q: 
     first, other = unique.s(1), q.celery_echo.si(1)
     for work in (first, first | other, celery.group(other, first), celery.chord([first, other], other)):
         refused = pytest.raises(TransactionRefused, match=r"unique task .* cluster\.on_commit")
-        with pytest.raises(TransactionAborted), cluster.transaction(timeout=60) as tx, refused, tx.savepoint():
+        with pytest.raises(TransactionAborted), cluster.transaction() as tx, refused, tx.savepoint():
             work.delay()
         assert q.redis.keys() == []
     unique.delay(1)
     assert q.redis.llen("celery") == 1
-    with pytest.raises(TransactionRefused), cluster.transaction(timeout=60):
+    with pytest.raises(TransactionRefused), cluster.transaction():
         unique.delay(1)  # the task that is already queued might run before the commit
 
 
 def test_a_unique_task_can_be_sent_from_a_hook(cluster: Cluster, q: Queues, unique: Any) -> None:
     with aborting(cluster):
         cluster.on_commit(partial(unique.delay, 1))
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         cluster.on_commit(partial(unique.delay, 1))
     assert q.redis.llen("celery") == 1
 
@@ -354,7 +354,7 @@ def test_a_task_with_its_own_apply_async_is_deferred_with_one_warning(
     monkeypatch.setattr("coordlib.integrations.deferral.queues._early_steps", set())
     plain = q.celery.task(name="plain", shared=False)(echo)
     task = q.celery.task(name="invoice", base=WithTenant, shared=False)(echo)
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         tenant = "acme"
         for each in (task, task, plain):
             each.delay(1)
@@ -393,7 +393,7 @@ def test_a_retry_survives_the_abort_even_if_the_task_postpones_itself(cluster: C
             cluster.on_commit(partial(super().apply_async, *arguments, **options))
 
     for task in (q.celery_echo, q.celery.task(name="late", base=AfterCommit, shared=False)(echo)):
-        with in_worker(task), pytest.raises(celery.exceptions.Retry), cluster.transaction(timeout=60):
+        with in_worker(task), pytest.raises(celery.exceptions.Retry), cluster.transaction():
             task.delay(2)
             task.retry()
         assert [json.loads(each)["headers"]["id"] for each in q.redis.lpop("celery", 2)] == ["running"]
@@ -403,7 +403,7 @@ def test_a_task_can_only_be_replaced_after_its_transaction(cluster: Cluster, q: 
     task = q.celery_echo
     with in_worker(task):
         for replacement in (task.s(1), celery.group(task.s(1), task.s(2))):
-            with pytest.raises(TransactionRefused, match=r"replace\(\) after"), cluster.transaction(timeout=60):
+            with pytest.raises(TransactionRefused, match=r"replace\(\) after"), cluster.transaction():
                 task.replace(replacement)
         assert q.redis.keys() == []
         with pytest.raises(celery.exceptions.Ignore):
@@ -413,7 +413,7 @@ def test_a_task_can_only_be_replaced_after_its_transaction(cluster: Cluster, q: 
 
 def test_an_eager_task_commits_together_with_its_replacement(cluster: Cluster, q: Queues) -> None:
     def hand_over(task: Any) -> object:
-        with cluster.transaction(timeout=60):
+        with cluster.transaction():
             cluster.map("orders")["7"] = "paid"
             return task.replace(q.celery_echo.s(1))
 
@@ -441,14 +441,14 @@ def test_replacing_a_task_is_refused_even_if_tasks_are_not_deferred() -> None:
 
 def test_celery_publishes_to_the_broker_that_the_sender_chose(cluster: Cluster, q: Queues) -> None:
     app = celery.Celery(broker="memory://", set_as_current=False)
-    with cluster.transaction(timeout=60), q.celery.connection_for_write() as connection:
+    with cluster.transaction(), q.celery.connection_for_write() as connection:
         app.send_task("echo", [1], connection=connection)
         assert q.redis.keys() == []
     assert q.redis.llen("celery") == 1
 
 
 def test_an_rq_job_can_be_read_and_changed_before_the_commit(cluster: Cluster, q: Queues) -> None:
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         job, cancelled, deleted = (q.rq.enqueue(echo, number) for number in range(3))
         job.meta["user"] = "ada"
         job.save_meta()
@@ -464,7 +464,7 @@ def test_an_rq_job_can_be_read_and_changed_before_the_commit(cluster: Cluster, q
 
 def test_an_rq_job_is_requeued_after_the_commit(cluster: Cluster, q: Queues) -> None:
     job = q.rq.enqueue_in(timedelta(hours=1), echo, 1)
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         q.rq.scheduled_job_registry.requeue(job.id)
         assert q.rq.job_ids == []
     assert q.rq.job_ids == [job.id]
@@ -474,7 +474,7 @@ def test_an_rq_job_is_requeued_after_the_commit(cluster: Cluster, q: Queues) -> 
 def test_an_earlier_task_is_revoked_only_by_a_commit(cluster: Cluster, q: Queues, commits: bool) -> None:
     moved, restored = q.huey_echo(1), q.huey_echo(2)
     restored.revoke()
-    with cluster.transaction(timeout=60) if commits else aborting(cluster):
+    with cluster.transaction() if commits else aborting(cluster):
         moved.reschedule(delay=3600)
         assert restored.restore()
         q.celery.control.revoke("an earlier task")
@@ -484,19 +484,19 @@ def test_an_earlier_task_is_revoked_only_by_a_commit(cluster: Cluster, q: Queues
 
 def test_an_earlier_rq_job_can_only_be_withdrawn_in_a_hook(cluster: Cluster, q: Queues) -> None:
     job, registry = q.rq.enqueue_in(timedelta(hours=1), echo, 1), q.rq.scheduled_job_registry
-    with pytest.raises(TransactionAborted), cluster.transaction(timeout=60):
+    with pytest.raises(TransactionAborted), cluster.transaction():
         for withdraw in (job.cancel, job.delete, partial(q.rq.remove, job), partial(registry.remove, job.id)):
             with pytest.raises(UsageError, match="on_commit"):
                 withdraw()
     assert job in registry
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         assert q.rq.fetch_job("expired") is None  # this removes the id from the queue
         cluster.on_commit(job.cancel)
     assert job not in registry
 
 
 def test_what_cannot_wait_is_refused(cluster: Cluster, q: Queues) -> None:
-    with pytest.raises(TransactionAborted), cluster.transaction(timeout=60):
+    with pytest.raises(TransactionAborted), cluster.transaction():
         with pytest.raises(UsageError, match="cannot reply"):
             q.celery_echo.delay(1).revoke(wait=True)
         with pytest.raises(UsageError, match="pipeline"):
@@ -515,7 +515,7 @@ def test_only_a_callee_defers_by_default(cluster: Cluster, q: Queues, monkeypatc
     monkeypatch.setattr("coordlib.integrations.deferral.queues._deferred_in_initiators", set())
     with aborting(cluster):
         call(cluster, send_all)
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         call(cluster, send_all)
         assert lengths() == [0] * 4
     until(lambda: lengths() == [1] * 4)

@@ -23,7 +23,7 @@ from tests.support.clusters import OTHER_SECRET, SECRET, assert_start_fails
 from tests.support.etcd import PASSWORD, Secured, etcdctl, servers
 from tests.support.programs import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
+pytestmark = pytest.mark.slow
 ROOT = Path(__file__).resolve().parents[3]
 
 FORKS = """

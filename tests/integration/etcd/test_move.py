@@ -22,7 +22,7 @@ from tests.support.command_line import Members
 from tests.support.etcd import etcdctl, servers
 from tests.support.programs import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
+pytestmark = pytest.mark.slow
 
 
 class Operator:

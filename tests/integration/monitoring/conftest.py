@@ -11,7 +11,7 @@ from tests.support.status_site import TOKEN, Site, site_of
 
 
 @pytest.fixture(autouse=True)
-def _http_token(clean_environment: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def _http_token(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COORDLIB_HTTP_TOKEN", TOKEN)
 
 

@@ -199,7 +199,7 @@ def test_tracing_continues_after_a_commit_inside_a_span_of_the_application(clust
     cluster.trace(tracer_provider=provider)
     tracer = provider.get_tracer("shop")
     with tracer.start_as_current_span("request") as request:
-        transaction = cluster.transaction(timeout=60).begin()
+        transaction = cluster.transaction().begin()
         with tracer.start_as_current_span("save"):
             transaction.commit()
         cluster.map("stock")["apples"] = 1

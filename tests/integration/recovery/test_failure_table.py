@@ -304,7 +304,7 @@ def test_database_of_a_service_dies_during_prepare(deployment: Deployment, monke
     deployment.wait_until_ready()
     cluster.host_services()
     inject_once(monkeypatch, [(PostgreSQLBranch, "_prepare_gen")], fault, is_after=True)
-    with pytest.raises(TransactionAborted, match="the reply was lost"), cluster.transaction(timeout=30):
+    with pytest.raises(TransactionAborted, match="the reply was lost"), cluster.transaction():
         cluster.service("teller").book()
         cluster.map("transfers")["r7-teller"] = -1
     database.server.start()
@@ -510,7 +510,7 @@ def test_replayed_and_reordered_messages_have_no_effect(
 
     monkeypatch.setattr(RemoteParticipant, "_build_request", recording)
     book(deployment, "r17-committed", EVERYWHERE)
-    with pytest.raises(ZeroDivisionError), deployment.cluster.transaction(timeout=30):
+    with pytest.raises(ZeroDivisionError), deployment.cluster.transaction():
         deployment.cluster.service("vault").book("r17-aborted", 1)
         raise ZeroDivisionError
     monkeypatch.undo()

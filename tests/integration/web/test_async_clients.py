@@ -20,7 +20,7 @@ from coordlib.contrib.web.caller import Origins
 from coordlib.errors import TransactionAborted, UsageError, VoteMissing
 from coordlib.testing.ports import free_port
 from tests.support.databases import Postgres
-from tests.support.web_shop import LONG, ORIGIN, Shop, Undo, serving
+from tests.support.web_shop import ORIGIN, Shop, Undo, serving
 
 pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
@@ -132,7 +132,7 @@ def test_a_conflict_is_raised_instead_of_its_error_status(shop: Shop, url: str, 
         raise psycopg.errors.SerializationFailure
 
     shop.also = conflict_once
-    shop.cluster.transactional(timeout=LONG)(post)(library, url, "/stock/200")
+    shop.cluster.transactional(post)(library, url, "/stock/200")
     assert (shop.names(), len(shop.requests)) == (["stock"], 2)
 
 
@@ -146,7 +146,7 @@ def test_a_callee_without_the_middleware_is_reported(shop: Shop, library: str) -
 def test_a_refused_connection_aborts_even_if_its_error_is_caught(cluster: coordlib.Cluster, library: str) -> None:
     with (
         pytest.raises(TransactionAborted, match="has not answered"),
-        cluster.transaction(timeout=LONG),
+        cluster.transaction(),
         pytest.raises((httpx.ConnectError, aiohttp.ClientConnectorError)),
     ):
         post(library, f"http://127.0.0.1:{free_port()}")
@@ -163,7 +163,7 @@ def test_a_cancelled_request_aborts(cluster: coordlib.Cluster, library: str) -> 
                 with pytest.raises(asyncio.CancelledError):
                     await request
 
-    with pytest.raises(TransactionAborted, match="has not answered"), cluster.transaction(timeout=LONG):
+    with pytest.raises(TransactionAborted, match="has not answered"), cluster.transaction():
         asyncio.run(main())
 
 
@@ -199,7 +199,7 @@ def test_an_automatic_retry_does_not_hide_a_lost_response(cluster: coordlib.Clus
                 connection.write(await asyncio.to_thread(response_head, cluster, header, "PUT", 0))
                 assert (await request).ok
 
-    with pytest.raises(TransactionAborted, match="has not answered"), cluster.transaction(timeout=LONG):
+    with pytest.raises(TransactionAborted, match="has not answered"), cluster.transaction():
         asyncio.run(main())
 
 

@@ -91,10 +91,10 @@ async def test_tasks_run_in_order_after_the_commit_and_can_use_the_session_of_th
 
     async with serve(web, cluster) as client:
         with suppress(Undo):
-            async with cluster.transaction(timeout=LONG):
+            async with cluster.transaction():
                 (await client.post("/aborted")).raise_for_status()
                 raise Undo
-        async with cluster.transaction(timeout=LONG):
+        async with cluster.transaction():
             await client.post("/placed")
             assert seen == []
     assert seen == [["hook"], ["placed"], ["announced"], ["cleaned up"]]
@@ -116,7 +116,7 @@ async def test_closing_lets_a_running_task_finish(serve: Any) -> None:
         tasks.add_task(confirm)
 
     with coordlib.local() as cluster:
-        async with serve(web, cluster) as client, cluster.transaction(timeout=LONG):
+        async with serve(web, cluster) as client, cluster.transaction():
             await client.post("/")
     assert counts == [1]
 
@@ -149,7 +149,7 @@ async def test_a_task_after_a_committing_dependency_has_its_upload_and_never_wri
         session.add(Order(name="handler"))
         tasks.add_task(tasks.add_task, lambda: session.add(Order(name=upload.file.read().decode())))
 
-    async with in_process(web, cluster) as client, cluster.transaction(timeout=LONG):
+    async with in_process(web, cluster) as client, cluster.transaction():
         (await client.post("/", files={"upload": b"task"})).raise_for_status()
     with app.engine.begin() as connection:
         names = connection.scalars(text("SELECT name FROM acme.item ORDER BY name")).all()
@@ -179,7 +179,7 @@ async def test_a_task_delays_neither_the_caller_nor_a_lock_but_the_server_waits_
         tasks.add_task(work)
 
     async with over_uvicorn(web, cluster) as client:
-        async with cluster.transaction(timeout=LONG) as tx:
+        async with cluster.transaction() as tx:
             await client.post("/")
         async with cluster.lock("stock"):
             asyncio.get_running_loop().call_later(0.5, may_finish.set)  # while the server is stopping
@@ -199,7 +199,7 @@ async def test_a_service_that_only_adds_tasks_can_be_called_twice_and_keeps_its_
     async def handle(tasks: BackgroundTasks, file: Annotated[Any, Depends(open_upload)]) -> None:
         tasks.add_task(lambda: contents.append(file.read()))
 
-    async with over_uvicorn(web, cluster) as client, cluster.transaction(timeout=LONG):
+    async with over_uvicorn(web, cluster) as client, cluster.transaction():
         await client.post("/")
         await client.post("/")
         assert contents == []
@@ -218,7 +218,7 @@ async def test_a_failed_request_runs_its_independent_tasks_and_names_the_others(
             tasks.add_task(seen.append, "alert")
         return Response(status_code=403)
 
-    async with in_process(web, cluster) as client, cluster.transaction(timeout=LONG):
+    async with in_process(web, cluster) as client, cluster.transaction():
         await client.post("/")
     assert seen == ["alert"]
     assert "the background task list.append is dropped" in caplog.text
@@ -228,7 +228,7 @@ async def test_a_retry_or_a_savepoint_drops_the_tasks_that_it_has_added(cluster:
     web, attempts, seen = FastAPI(), iter(["first", "second"]), list[str]()
 
     @web.post("/")
-    @cluster.transactional(timeout=LONG)
+    @cluster.transactional
     def handle(tasks: BackgroundTasks) -> None:
         tasks.add_task(seen.append, attempt := next(attempts))
         with suppress(Undo), cluster.current_transaction().savepoint():
@@ -254,7 +254,7 @@ async def test_a_hook_from_after_the_vote_still_waits_for_the_commit(cluster: co
         async with cluster.lock("stock"):
             pass
 
-    async with in_process(web, cluster) as client, cluster.transaction(timeout=LONG):
+    async with in_process(web, cluster) as client, cluster.transaction():
         await client.post("/")
         assert seen == []
     assert seen == ["hook"]
@@ -275,7 +275,7 @@ async def test_it_is_logged_if_the_server_cancels_a_task_that_is_waiting_for_the
         else:
             has_responded.set()
 
-    async with cluster.transaction(timeout=LONG):
+    async with cluster.transaction():
         call = cluster.export_transaction("POST")
         scope = {"type": "http", "asgi": {"spec_version": "2.4"}, "method": "POST", "path": "/", "query_string": b""}
         headers = [(b"coordlib-transaction", call.header.encode())]

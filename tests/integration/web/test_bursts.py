@@ -206,7 +206,7 @@ async def test_a_second_call_overtakes_a_request_that_may_be_waiting_for_the_fir
             await committed.wait()
 
     shop.after_insert = wait_for_row
-    async with shop.cluster.transaction(timeout=LONG):
+    async with shop.cluster.transaction():
         with independent_calls():
             await shop.post("first")
             other = start_unrelated(shop.post_in_new_transaction("other"))
@@ -241,7 +241,7 @@ async def test_a_caller_that_holds_a_lock_overtakes_the_requests_that_wait_for_i
                 pass
 
     shop.after_insert = take_lock
-    async with shop.cluster.transaction(timeout=LONG), shop.cluster.lock("stock"):
+    async with shop.cluster.transaction(), shop.cluster.lock("stock"):
         waiter = start_unrelated(shop.post_in_new_transaction("waiter"))
         await is_waiting.wait()
         await shop.post("holder")
@@ -272,10 +272,10 @@ async def test_a_joined_request_does_not_queue_for_a_thread_behind_plain_request
 
 async def test_an_initiator_does_not_wait_for_the_slot_of_a_joined_request(shop: Shop) -> None:
     async def write(name: str) -> None:
-        async with shop.cluster.transaction(timeout=LONG):
+        async with shop.cluster.transaction():
             shop.insert(name)
 
-    @shop.cluster.transactional(timeout=LONG)  # type: ignore[untyped-decorator]
+    @shop.cluster.transactional  # type: ignore[untyped-decorator]
     def post_from_a_thread() -> None:
         asyncio.run(shop.post("joined"))
 
@@ -300,7 +300,7 @@ async def test_a_burst_of_initiators_takes_turns(shop: Shop) -> None:
     inside: set[str] = set()
 
     async def write(name: str) -> None:
-        async with shop.cluster.transaction(timeout=LONG):
+        async with shop.cluster.transaction():
             shop.insert(name)
             inside.add(name)
             await asyncio.sleep(0)
@@ -321,7 +321,7 @@ async def test_initiators_that_can_no_longer_wait_are_refused_beyond_a_limit(
     barrier = asyncio.Barrier(len(names))
 
     async def write(shop: Shop, name: str) -> None:
-        async with shop.cluster.transaction(timeout=LONG):
+        async with shop.cluster.transaction():
             await barrier.wait()
             try:
                 shop.insert(name)
@@ -350,7 +350,7 @@ async def test_coroutines_of_a_hosted_service_do_not_wait_for_each_others_connec
                 await all_have_inserted.wait()
 
         async def call(name: str) -> None:
-            async with cluster.transaction(timeout=LONG):
+            async with cluster.transaction():
                 await cluster.service("stock").add(name)
 
         await cluster.host_services()
@@ -372,7 +372,7 @@ async def test_an_initiator_commits_and_unlocks_while_its_loop_is_blocked(
         with cluster.lock("stock", timeout=LONG):
             return db.rows()
 
-    async with cluster.transaction(timeout=LONG) as tx:
+    async with cluster.transaction() as tx:
         with cluster.lock("stock"):
             sql(tx.enlist(database), INSERT, "a")
         cluster.map("orders")["a"] = 1
@@ -473,7 +473,7 @@ async def test_hooks_that_wait_for_a_blocked_loop_do_not_delay_other_branches() 
                 tx.on_abort(finished_hooks.release)
 
         with pytest.raises(TransactionAborted):  # because the caller never receives the votes
-            async with cluster.transaction(timeout=LONG):
+            async with cluster.transaction():
                 for _ in range(callee_count):
                     call = await cluster.export_transaction("call")
                     await start_unrelated(serve(call.header))

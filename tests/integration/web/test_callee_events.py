@@ -15,7 +15,7 @@ from fastapi import FastAPI, Response
 import coordlib
 from coordlib.contrib.httpx import AsyncTransport, Transport
 from coordlib.contrib.web import ASGIMiddleware, WSGIMiddleware
-from tests.support.web_shop import LONG, ORIGIN, Undo, serving
+from tests.support.web_shop import ORIGIN, Undo, serving
 
 pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
@@ -32,12 +32,12 @@ def test_flask_appends_only_for_a_successful_request_whose_caller_commits(cluste
         serving(WSGIMiddleware(app, cluster, paths=["/"])) as url,
         httpx.Client(base_url=url, transport=Transport(url), trust_env=False) as client,
     ):
-        with suppress(Undo), cluster.transaction(timeout=LONG):
+        with suppress(Undo), cluster.transaction():
             client.post("/Undone/200").raise_for_status()
             raise Undo
-        with pytest.raises(coordlib.TransactionAborted, match="status 409"), cluster.transaction(timeout=LONG):
+        with pytest.raises(coordlib.TransactionAborted, match="status 409"), cluster.transaction():
             client.post("/Refused/409")
-        with cluster.transaction(timeout=LONG):
+        with cluster.transaction():
             client.post("/First/200").raise_for_status()
             client.post("/Second/200").raise_for_status()
     assert [event.type for event in cluster.stream("jobs").read()] == ["First", "Second"]
@@ -61,7 +61,7 @@ def test_fastapi_appends_in_plain_and_asynchronous_views(cluster: coordlib.Clust
         async with httpx.AsyncClient(base_url=ORIGIN, transport=AsyncTransport(ORIGIN, transport=callee)) as client:
             for name in ("Undone", "Placed"):
                 with suppress(Undo):
-                    async with owner.transaction(timeout=LONG):
+                    async with owner.transaction():
                         (await client.post(f"/{name}")).raise_for_status()
                         if name == "Undone":
                             raise Undo

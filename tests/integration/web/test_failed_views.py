@@ -31,7 +31,7 @@ def test_the_writes_of_a_flask_view_that_raised_are_rolled_back(
         cluster.current_transaction().enlist(store).append("half")
         raise KeyError("bug")
 
-    with pytest.raises(TransactionAborted, match="a view raised KeyError") as caught, cluster.transaction(timeout=60):
+    with pytest.raises(TransactionAborted, match="a view raised KeyError") as caught, cluster.transaction():
         app.test_client().get("/")
     assert isinstance(caught.value.__cause__, KeyError)
     assert (store.rows, store.held) == ([], {})
@@ -50,7 +50,7 @@ def test_a_view_that_raised_without_writing_keeps_its_response_and_runs_no_commi
         tx.on_abort(lambda: hooks.append("abort"))
         flask.abort(404)
 
-    with cluster.transaction(timeout=60):
+    with cluster.transaction():
         assert app.test_client().get("/").status_code == 404
     assert hooks == ["abort"]
 
@@ -64,7 +64,7 @@ def test_the_writes_of_a_mounted_fastapi_endpoint_that_raised_are_rolled_back(
 
     @app.middleware("http")
     async def in_transaction(request: Any, call_next: Any) -> Any:
-        async with cluster.transaction(timeout=60):
+        async with cluster.transaction():
             return await call_next(request)
 
     @inner.get("/{name}")

@@ -91,7 +91,7 @@ def test_a_conflict_in_the_callee_runs_the_transaction_again(shop: Shop) -> None
         raise psycopg.errors.SerializationFailure
 
     shop.also = conflict_once
-    shop.cluster.transactional(timeout=LONG)(lambda: shop.client().post("/stock/200").raise_for_status())()
+    shop.cluster.transactional(lambda: shop.client().post("/stock/200").raise_for_status())()
     assert (shop.names(), len(shop.requests)) == (["stock"], 2)
 
 
@@ -99,7 +99,7 @@ def test_a_response_without_a_vote_is_indeterminate_and_is_never_retried(shop: S
     client = shop.client(httpx.MockTransport(lambda request: httpx.Response(200)))
     runs = []
 
-    @shop.cluster.transactional(timeout=LONG)
+    @shop.cluster.transactional
     def order(error: Exception | None) -> None:
         runs.append(error)
         with pytest.raises(coordlib.errors.VoteMissing, match="committed its work independently"):
@@ -378,7 +378,7 @@ def test_fastapi_with_chains_parallel_calls_hooks_streams_and_background_tasks(s
     async def hook() -> None:
         hook_calls.append(shop.names())
 
-    @cluster.transactional(timeout=LONG)
+    @cluster.transactional
     async def insert(name: str) -> None:
         async with cluster.transaction() as tx:
             await (await tx.enlist(database)).execute(INSERT, [name])
@@ -411,15 +411,15 @@ def test_fastapi_with_chains_parallel_calls_hooks_streams_and_background_tasks(s
     async def main() -> None:
         async with cluster:
             cluster.resource(database)
-            async with cluster.transaction(timeout=LONG):
+            async with cluster.transaction():
                 assert (await client.get("/missing")).status_code == 404
                 with independent_calls():
                     await asyncio.gather(client.post("/rows/a/b/c"), client.post("/rows/hooked"))
             with pytest.raises(coordlib.TransactionAborted, match="AssertionError"):
-                async with cluster.transaction(timeout=LONG):
+                async with cluster.transaction():
                     assert (await client.post("/rows/d/raises")).status_code == 200
             with pytest.raises(Undo):
-                async with cluster.transaction(timeout=LONG):
+                async with cluster.transaction():
                     assert (await client.post("/later")).text == "streamed"
                     raise Undo
             assert (
@@ -449,7 +449,7 @@ def test_an_asgi_application_that_sends_no_response_is_rolled_back(cluster: coor
         return httpx.Response(500)
 
     client = httpx.AsyncClient(transport=AsyncTransport(ORIGIN, transport=httpx.MockTransport(serve)))
-    with pytest.raises(coordlib.errors.VoteMissing), cluster.transaction(timeout=LONG):
+    with pytest.raises(coordlib.errors.VoteMissing), cluster.transaction():
         asyncio.run(client.post(f"{ORIGIN}/"))
 
 

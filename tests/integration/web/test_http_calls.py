@@ -103,7 +103,7 @@ def test_a_request_outside_the_transaction_commits_at_once_and_allows_a_later_ca
     ):
         with coordlib.independent():
             client.get("/last-used/200")
-            with pytest.raises(Undo), shop.cluster.transaction(timeout=LONG, propagation="requires_new"):
+            with pytest.raises(Undo), shop.cluster.transaction(propagation="requires_new"):
                 client.post("/inner/200")
                 raise Undo
         client.post("/stock/200").raise_for_status()
@@ -122,9 +122,9 @@ def test_each_listed_prefix_of_a_gateway_is_a_separate_service(cluster: coordlib
         transport=Transport(services, transport=httpx.WSGITransport(WSGIMiddleware(app, cluster, paths=["/"])))
     )
     paths = ["/stock/a", "/stock/returns/a", "/billing?a", "/stockholm"]
-    with cluster.transaction(timeout=LONG):
+    with cluster.transaction():
         assert [VOTE_HEADER in client.get(ORIGIN + path).headers for path in paths] == [True, True, True, False]
-    with pytest.raises(UsageError, match="/stock/,"), cluster.transaction(timeout=LONG):
+    with pytest.raises(UsageError, match="/stock/,"), cluster.transaction():
         client.get(f"{ORIGIN}/stock/a")
         client.get(f"{ORIGIN}//st%6Fck")
 
@@ -159,7 +159,7 @@ def test_a_request_is_refused_if_resolving_its_dots_changes_its_service(
 
     with (
         pytest.raises(TransactionAborted, match="are resolved"),
-        cluster.transaction(timeout=LONG),
+        cluster.transaction(),
         pytest.raises(coordlib.TransactionRefused, match="was not sent"),
     ):
         asyncio.run(post())
@@ -247,7 +247,7 @@ def test_dots_are_accepted_outside_a_transaction_or_if_they_do_not_change_the_se
 ) -> None:
     origins = Origins(f"{ORIGIN}/billing")
     assert origins.export("GET", f"{ORIGIN}/billing/%2e%2e/vouchers") is None
-    with pytest.raises(Undo), cluster.transaction(timeout=LONG):
+    with pytest.raises(Undo), cluster.transaction():
         assert origins.export("GET", f"{ORIGIN}/files/%2e%2e/vouchers") is None
         assert origins.export("GET", f"{ORIGIN}//billing/files/%2e%2e/a?next=/../../..") is not None
         raise Undo
@@ -260,7 +260,7 @@ def test_a_transaction_with_more_than_64_branches_in_all_is_rolled_back(cluster:
         for _ in range(13):
             call(cluster, lambda tx: tx.enlist(store).append("row"))
 
-    with pytest.raises(UsageError, match="64"), cluster.transaction(timeout=LONG), independent_calls():
+    with pytest.raises(UsageError, match="64"), cluster.transaction(), independent_calls():
         for _ in range(5):
             call(cluster, handler)
     assert (store.rows, store.held) == ([], {})
@@ -310,7 +310,7 @@ def test_a_callee_with_another_secret_is_named_as_the_reason_for_a_missing_vote(
     with (
         coordlib.local() as other,
         pytest.raises(VoteMissing, match=r"status 403 and rejected.*the handler did not run.*cannot be verified$"),
-        other.transaction(timeout=LONG),
+        other.transaction(),
     ):
         shop.client().post("/stock/200")
 
@@ -329,7 +329,7 @@ def test_an_async_response_without_a_vote_is_explained_and_closed(
 ) -> None:
     response = httpx.Response(status, stream=httpx.ByteStream(b"error page"))
     client = httpx.AsyncClient(transport=AsyncTransport(ORIGIN, transport=httpx.MockTransport(lambda _: response)))
-    with pytest.raises(VoteMissing, match=words), cluster.transaction(timeout=LONG):
+    with pytest.raises(VoteMissing, match=words), cluster.transaction():
         asyncio.run(client.post(ORIGIN))
     assert response.is_closed
 
@@ -339,7 +339,7 @@ def test_the_requests_adapter_closes_a_response_without_a_vote(cluster: coordlib
     with (
         patch("requests.adapters.HTTPAdapter.send", return_value=response),
         pytest.raises(VoteMissing, match="lacks coordlib's middleware"),
-        cluster.transaction(timeout=LONG),
+        cluster.transaction(),
     ):
         Adapter(ORIGIN).send(requests.Request("POST", ORIGIN).prepare())
     response.close.assert_called_once()
@@ -440,12 +440,12 @@ def test_two_replicas_take_part_behind_nginx_with_a_stripped_prefix(
     caller, *hosts = three_members.nodes.values()
     one, other = (Shop(host, postgres) for host in hosts)
     with serving(one.app) as first, serving(other.app) as second, through_nginx(tmp_path, first, second) as client:
-        with caller.transaction(timeout=LONG), independent_calls():
+        with caller.transaction(), independent_calls():
             client.post("/a%20b/200?c=d").raise_for_status()
             client.post("/e/200").raise_for_status()
             assert postgres.rows() == []
         for name in "fg":
-            with pytest.raises(UsageError, match="was not sent"), caller.transaction(timeout=LONG):
+            with pytest.raises(UsageError, match="was not sent"), caller.transaction():
                 client.post(f"/{name}/200").raise_for_status()
                 client.get("/nothing/200")
     assert (postgres.rows(), len(one.requests), len(other.requests)) == (["a b", "e"], 2, 2)
@@ -455,7 +455,7 @@ def test_an_error_page_of_nginx_is_not_blamed_on_the_middleware(cluster: coordli
     with (
         through_nginx(tmp_path, f"http://127.0.0.1:{free_port()}") as client,
         pytest.raises(VoteMissing, match=r"status 502.*gateway") as caught,
-        cluster.transaction(timeout=LONG),
+        cluster.transaction(),
     ):
         client.post("/")
     assert "middleware" not in str(caught.value)
@@ -475,8 +475,8 @@ def test_a_callee_votes_no_if_its_vote_would_not_pass_through_nginx(
         return []
 
     with serving(WSGIMiddleware(app, cluster, paths=["/"])) as url, through_nginx(tmp_path, url) as client:
-        with pytest.raises(TransactionAborted, match=r"4 KiB.*smaller headers"), cluster.transaction(timeout=LONG):
+        with pytest.raises(TransactionAborted, match=r"4 KiB.*smaller headers"), cluster.transaction():
             client.post(f"/?{calls}").raise_for_status()
-        with cluster.transaction(timeout=LONG):
+        with cluster.transaction():
             client.post("/?2").raise_for_status()
     assert (store.rows, store.held) == (["row", "row"], {})

@@ -23,7 +23,7 @@ from coordlib.contrib.web import HEADER, VOTE_HEADER, ASGIMiddleware, WSGIMiddle
 from coordlib.contrib.web.caller import Origins
 from coordlib.contrib.web.headers import ENVIRON_KEY
 from coordlib.contrib.web.paths import JoinablePaths
-from tests.support.web_shop import LONG, ORIGIN
+from tests.support.web_shop import ORIGIN
 
 PATHS = ["/orders/", "/shops/*/stock", "/café"]
 
@@ -126,7 +126,7 @@ def test_another_path_aborts_the_transaction_without_running_its_handler(
         return str(dict(sent.get_nowait()["headers"])[VOTE_HEADER.lower().encode()], "ascii")
 
     refusal = pytest.raises(coordlib.TransactionAborted, match="'/admin' may not join")
-    with nullcontext() if is_listed else refusal, cluster.transaction(timeout=LONG):
+    with nullcontext() if is_listed else refusal, cluster.transaction():
         cluster.map("orders")["first"] = 1
         call = Origins(ORIGIN).export("POST", ORIGIN)
         assert call is not None
@@ -178,12 +178,12 @@ def test_each_nested_middleware_tells_the_caller_which_entry_it_needs(cluster: c
         ((None, inner), r'add "POST /shop/orders/\*" to (?!.*inner)'),
         ((outer, None), r'add "POST /orders/\*" to .* the inner one'),
     ]:
-        with pytest.raises(coordlib.TransactionAborted, match=message), cluster.transaction(timeout=LONG):
+        with pytest.raises(coordlib.TransactionAborted, match=message), cluster.transaction():
             assert post(cluster, *lists, handled).status_code == 403
-        with pytest.raises(httpx.HTTPStatusError, match=message), cluster.transaction(timeout=LONG):
+        with pytest.raises(httpx.HTTPStatusError, match=message), cluster.transaction():
             post(cluster, *lists, handled).raise_for_status()
     assert handled == []
-    with cluster.transaction(timeout=LONG):
+    with cluster.transaction():
         post(cluster, outer, inner, handled).raise_for_status()
     post(cluster, None, None, handled).raise_for_status()
     assert handled == [7, 7]

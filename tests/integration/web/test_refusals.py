@@ -16,7 +16,7 @@ from coordlib.contrib.web import WSGIMiddleware
 from coordlib.txn.branches import BranchFailed
 from tests.support.programs import service_of
 from tests.support.resources import OnePhaseStore, Store
-from tests.support.web_shop import LONG, ORIGIN
+from tests.support.web_shop import ORIGIN
 
 Handler = Callable[[], object]
 
@@ -68,7 +68,7 @@ def test_the_reason_reaches_the_initiator_and_is_logged_once(
     call: Handler = handler
     for hop in reversed(route.split()):
         call = over_http(cluster, call) if hop == "http" else as_service(cluster, call)
-    with pytest.raises((coordlib.CoordError, httpx.HTTPError)) as caught, cluster.transaction(timeout=LONG):
+    with pytest.raises((coordlib.CoordError, httpx.HTTPError)) as caught, cluster.transaction():
         cluster.map("orders")["first"] = 1
         call()
     assert "".join(traceback.format_exception_only(caught.value)).count(reason) == 1

@@ -46,7 +46,7 @@ def test_the_next_request_on_a_connection_stays_out_of_a_transaction_that_is_sti
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
         if scope["method"] == "POST":
-            async with cluster.transaction(timeout=LONG):
+            async with cluster.transaction():
                 await respond(receive, send)
                 await has_arrived.wait()
         else:
@@ -88,7 +88,7 @@ def test_the_middleware_keeps_an_enclosing_transaction_but_not_a_finished_one(
                 ASGIMiddleware(async_app, cluster, paths=["/"])({"type": "http", "headers": []}, Mock(), Mock())
             )
 
-    with pytest.raises(coordlib.TransactionAborted), cluster.transaction(timeout=LONG) as tx:
+    with pytest.raises(coordlib.TransactionAborted), cluster.transaction() as tx:
         request()
         leaked = contextvars.copy_context()
         tx.doom("undo the visit")
@@ -112,7 +112,7 @@ def test_the_messages_of_a_plain_request_do_not_wait_for_a_joined_one_whose_cont
         scope = {"type": "http", "method": "POST", "path": "/", "query_string": b"", "headers": headers}
         asyncio.run(ASGIMiddleware(app, cluster, paths=["/"])(scope, AsyncMock(), AsyncMock()))
 
-    with pytest.raises(coordlib.TransactionAborted), cluster.transaction(timeout=LONG):
+    with pytest.raises(coordlib.TransactionAborted), cluster.transaction():
         call = cluster.export_transaction("POST")
         contextvars.Context().run(request, (b"coordlib-transaction", call.header.encode()))
     leaked[0].run(request)

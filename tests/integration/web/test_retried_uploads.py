@@ -69,7 +69,7 @@ def test_a_view_is_only_retried_until_it_has_read_its_upload(
     invoices = cluster.map("invoices")
     runs = []
 
-    @cluster.transactional(timeout=60)
+    @cluster.transactional
     def view(*_: object) -> None:
         file = get_file()
         runs.append(file.read() if runs else None)

@@ -14,7 +14,7 @@ import coordlib
 from coordlib.contrib.httpx import AsyncTransport, Transport
 from coordlib.contrib.web import ASGIMiddleware, WSGIMiddleware, expecting
 from coordlib.testing.ports import free_port
-from tests.support.web_shop import LONG, ORIGIN
+from tests.support.web_shop import ORIGIN
 
 Call = Callable[[str, int | Exception], int]
 
@@ -52,7 +52,7 @@ def test_a_server_error_aborts_if_the_method_is_unsafe(cluster: coordlib.Cluster
     for method, outcome in outcomes.items():
         with (
             pytest.raises(coordlib.TransactionAborted, match=r"retry the whole transaction.*independent\(\)"),
-            cluster.transaction(timeout=LONG),
+            cluster.transaction(),
         ):
             cluster.map("orders")[method] = call(method, outcome)
     assert not cluster.map("orders")
@@ -67,7 +67,7 @@ def warnings_in(caplog: pytest.LogCaptureFixture) -> dict[str, str]:
 def test_both_sides_log_a_server_error_even_if_the_caller_raises_its_own_exception(
     cluster: coordlib.Cluster, call: Call, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with pytest.raises(LookupError) as caught, cluster.transaction(timeout=LONG) as tx:
+    with pytest.raises(LookupError) as caught, cluster.transaction() as tx:
         raise LookupError(call("POST", 503))
     assert warnings_in(caplog) == {"transaction.voted-no": tx.gtid.hex(), "transaction.aborted": tx.gtid.hex()}
     (note,) = caught.value.__notes__
@@ -78,7 +78,7 @@ def test_both_sides_log_a_server_error_even_if_the_caller_raises_its_own_excepti
 def test_the_message_of_a_handlers_exception_reaches_the_caller_but_not_the_logs(
     cluster: coordlib.Cluster, call: Call, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with pytest.raises(coordlib.TransactionAborted, match="no card 4242-4242"), cluster.transaction(timeout=LONG):
+    with pytest.raises(coordlib.TransactionAborted, match="no card 4242-4242"), cluster.transaction():
         call("POST", ValueError("no card 4242-4242"))
     assert sum("it raised ValueError" in message for message in caplog.messages) == 2
     assert not any("4242-4242" in message for message in caplog.messages)
@@ -87,7 +87,7 @@ def test_the_message_of_a_handlers_exception_reaches_the_caller_but_not_the_logs
 def test_a_client_error_causes_no_warning(
     cluster: coordlib.Cluster, call: Call, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with pytest.raises(LookupError), cluster.transaction(timeout=LONG):
+    with pytest.raises(LookupError), cluster.transaction():
         raise LookupError(call("POST", 409))
     assert warnings_in(caplog) == {}
 
@@ -99,7 +99,7 @@ def test_a_dead_callee_is_logged_with_its_address_but_without_the_query(
     with (
         httpx.Client(transport=Transport(origin), trust_env=False) as client,
         pytest.raises(httpx.ConnectError) as caught,
-        cluster.transaction(timeout=LONG) as tx,
+        cluster.transaction() as tx,
     ):
         client.post(f"{origin}/charges?card=4242-4242")
     expected = (
@@ -113,7 +113,7 @@ def test_a_dead_callee_is_logged_with_its_address_but_without_the_query(
 def test_a_failed_lookup_an_expected_client_error_and_an_optional_call_do_not_abort(
     cluster: coordlib.Cluster, call: Call
 ) -> None:
-    with cluster.transaction(timeout=LONG), expecting(499):
+    with cluster.transaction(), expecting(499):
         statuses = [call("GET", OSError()), call("HEAD", 503), call("OPTIONS", 500), call("POST", 499)]
         with coordlib.independent():
             statuses.append(call("POST", 503))
@@ -123,11 +123,11 @@ def test_a_failed_lookup_an_expected_client_error_and_an_optional_call_do_not_ab
 
 def test_a_conflict_before_the_first_write_is_still_retried(cluster: coordlib.Cluster, call: Call) -> None:
     outcomes: list[int | Exception] = [coordlib.TransactionConflict("a deadlock"), 200]
-    assert cluster.transactional(timeout=LONG)(lambda: call("POST", outcomes.pop(0)))() == 200
+    assert cluster.transactional(lambda: call("POST", outcomes.pop(0)))() == 200
 
 
 def test_join_transaction_votes_read_only_whatever_the_name_of_the_call(cluster: coordlib.Cluster) -> None:
-    with cluster.transaction(timeout=LONG), cluster.export_transaction("POST") as exported:
+    with cluster.transaction(), cluster.export_transaction("POST") as exported:
         with pytest.raises(KeyError), cluster.join_transaction(exported.header, "POST") as joined:
             raise KeyError
         with expecting(coordlib.ServiceError):

@@ -17,7 +17,7 @@ from coordlib.contrib.web import HEADER, expecting
 from coordlib.contrib.web.headers import ENVIRON_KEY
 from coordlib.errors import TransactionAborted, TransactionRefused, VoteMissing
 from coordlib.testing import vote_headers
-from tests.support.web_shop import LONG, ORIGIN, serving
+from tests.support.web_shop import ORIGIN, serving
 
 pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
@@ -38,22 +38,22 @@ def client(cluster: coordlib.Cluster) -> httpx.Client:
 
 
 def test_a_stub_that_succeeds_counts_as_having_written(cluster: coordlib.Cluster, client: httpx.Client) -> None:
-    with cluster.transaction(timeout=LONG) as tx:
+    with cluster.transaction() as tx:
         client.get("/200")
         client.post("/201")
         cluster.map("orders")["first"] = 1
     assert (list(cluster.map("orders")), tx.unfinished) == (["first"], ())
-    with pytest.raises(TransactionRefused, match="was not sent"), cluster.transaction(timeout=LONG):
+    with pytest.raises(TransactionRefused, match="was not sent"), cluster.transaction():
         client.post("/201")
         client.post("/201")
 
 
 def test_a_stub_that_fails_has_the_effect_of_a_real_failure(cluster: coordlib.Cluster, client: httpx.Client) -> None:
     for status, advice in {302: r"expecting\(302\)", 402: r"expecting\(402\)", 503: "retry the whole"}.items():
-        with pytest.raises(TransactionAborted, match=advice), cluster.transaction(timeout=LONG):
+        with pytest.raises(TransactionAborted, match=advice), cluster.transaction():
             client.post(f"/{status}")
             cluster.map("orders")[status] = 1
-    with cluster.transaction(timeout=LONG), expecting(409):
+    with cluster.transaction(), expecting(409):
         client.get("/503")
         client.post("/409")
         cluster.map("orders")[409] = 1
@@ -68,7 +68,7 @@ def test_a_stub_works_in_the_event_loop_of_an_async_cluster() -> None:
     async def main() -> None:
         async with coordlib.AsyncCluster.local() as cluster:
             client = httpx.AsyncClient(transport=AsyncTransport(ORIGIN, transport=stub(cluster)))
-            async with cluster.transaction(timeout=LONG) as tx:
+            async with cluster.transaction() as tx:
                 await client.post(f"{ORIGIN}/201")
                 await cluster.counter("orders").add(1)
             assert (await cluster.counter("orders").value(), tx.unfinished) == (1, ())
@@ -82,7 +82,7 @@ def test_a_stub_can_be_a_real_server(cluster: coordlib.Cluster) -> None:
         start_response("200 OK", list(vote_headers(cluster, request).items()))
         return []
 
-    with serving(app) as url, requests.Session() as session, cluster.transaction(timeout=LONG):
+    with serving(app) as url, requests.Session() as session, cluster.transaction():
         session.trust_env = False
         session.mount(url, Adapter(url))
         session.post(url)
@@ -92,5 +92,5 @@ def test_a_stub_can_be_a_real_server(cluster: coordlib.Cluster) -> None:
 
 def test_the_error_for_a_stub_without_a_vote_names_the_remedy(cluster: coordlib.Cluster) -> None:
     transport = Transport(ORIGIN, transport=httpx.MockTransport(lambda request: httpx.Response(200)))
-    with pytest.raises(VoteMissing, match=r"coordlib\.testing\.vote_headers"), cluster.transaction(timeout=LONG):
+    with pytest.raises(VoteMissing, match=r"coordlib\.testing\.vote_headers"), cluster.transaction():
         httpx.Client(transport=transport).post(ORIGIN)

@@ -83,7 +83,7 @@ def run(way: str, main: Callable[[], Any]) -> None:
 def abandon_in_transaction(cluster: coordlib.Cluster, way: str, job: Job) -> None:
     async def main() -> None:
         try:
-            async with cluster.transaction(timeout=LONG):
+            async with cluster.transaction():
                 await asyncio.to_thread(writer(cluster, "order"))
                 task = asyncio.ensure_future(WAYS[way](job))
                 await asyncio.to_thread(job.is_paused.wait, LONG)
@@ -113,7 +113,7 @@ def test_an_abandoned_job_that_has_only_read_is_refused_when_it_writes(cluster: 
 @pytest.mark.parametrize("way", WAYS)
 def test_a_job_whose_result_has_arrived_is_not_running(cluster: coordlib.Cluster, way: str) -> None:
     async def main() -> None:
-        async with cluster.transaction(timeout=LONG):
+        async with cluster.transaction():
             await WAYS[way](writer(cluster, "debit"))
 
     run(way, main)
@@ -122,7 +122,7 @@ def test_a_job_whose_result_has_arrived_is_not_running(cluster: coordlib.Cluster
 
 def test_a_job_answers_for_the_writes_of_its_own_jobs(cluster: coordlib.Cluster, pool: ThreadPoolExecutor) -> None:
     job = Job(lambda: pool.submit(copy_context().run, writer(cluster, "debit")).result())
-    with pytest.raises(TransactionAborted, match="still running"), cluster.transaction(timeout=LONG):
+    with pytest.raises(TransactionAborted, match="still running"), cluster.transaction():
         pool.submit(copy_context().run, job)
         assert job.is_paused.wait(LONG)
     job.resume()
@@ -130,7 +130,7 @@ def test_a_job_answers_for_the_writes_of_its_own_jobs(cluster: coordlib.Cluster,
 
 def test_a_job_can_write_and_then_commit_the_transaction(cluster: coordlib.Cluster, pool: ThreadPoolExecutor) -> None:
     def begin_and_hand_over() -> None:
-        transaction = cluster.transaction(timeout=LONG)
+        transaction = cluster.transaction()
         transaction.begin()
         pool.submit(copy_context().run, lambda: (writer(cluster, "debit")(), transaction.commit())).result()
 
@@ -144,7 +144,7 @@ def test_a_first_write_just_after_the_check_is_refused(
     job = Job(tuple, writer(cluster, "debit"))
     check = Scope.check_work_is_complete
     monkeypatch.setattr(Scope, "check_work_is_complete", lambda scope: (check(scope), job.resume()))
-    with cluster.transaction(timeout=LONG):
+    with cluster.transaction():
         pool.submit(copy_context().run, job)
     assert job.error is not None
     assert dict(cluster.map("accounts")) == {}
@@ -161,7 +161,7 @@ def test_a_job_of_a_hosted_service_prevents_the_commit(cluster: coordlib.Cluster
             assert job.is_paused.wait(LONG)
 
     cluster.host_services()
-    with pytest.raises(TransactionAborted, match="still running"), cluster.transaction(timeout=LONG):
+    with pytest.raises(TransactionAborted, match="still running"), cluster.transaction():
         cluster.service("stock").reserve()
     job.resume()
     assert store.rows == []
@@ -178,7 +178,7 @@ def test_a_wsgi_application_under_asgi_can_respond_from_the_thread_that_has_writ
     async def main() -> None:
         inner = httpx.ASGITransport(ASGIMiddleware(WsgiToAsgi(app), cluster, paths=["/"]))
         client = httpx.AsyncClient(transport=AsyncTransport(ORIGIN, transport=inner))
-        async with client, cluster.transaction(timeout=LONG):
+        async with client, cluster.transaction():
             await client.post(f"{ORIGIN}/")
 
     asyncio.run(main())

@@ -19,7 +19,7 @@ from coordlib.contrib.httpx import AsyncTransport, Transport
 from coordlib.contrib.requests import Adapter
 from coordlib.contrib.web import ASGIMiddleware, WSGIMiddleware, expecting
 from coordlib.errors import ServiceError, TransactionAborted
-from tests.support.web_shop import LONG, ORIGIN, serving
+from tests.support.web_shop import ORIGIN, serving
 
 pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
@@ -45,7 +45,7 @@ class Billing:
         """Return True if a transaction that runs the `steps` can commit a write."""
         self.answers = answers
         orders = self.cluster.map("orders")
-        with suppress(TransactionAborted), self.cluster.transaction(timeout=LONG):
+        with suppress(TransactionAborted), self.cluster.transaction():
             for step in steps:
                 step()
             orders["first"] = True
@@ -141,7 +141,7 @@ def test_the_error_shows_the_line_to_write_but_no_private_data(billing: Billing,
         billing.answers = [status]
         with (
             pytest.raises(TransactionAborted, match=f"POST /charges at .*{text}") as caught,
-            billing.cluster.transaction(timeout=LONG) as tx,
+            billing.cluster.transaction() as tx,
         ):
             send(path="/charges?card=4242")()
             tx.on_commit(print)
@@ -176,5 +176,5 @@ def test_a_service_in_the_middle_cannot_hide_a_status(billing: Billing, server: 
         assert billing.commits([201], call_middle)
         assert not billing.commits([404], call_middle)
         billing.answers = [404]
-        with cluster.transaction(timeout=LONG):  # there is nothing to commit, so there is no error
+        with cluster.transaction():  # there is nothing to commit, so there is no error
             call_middle()

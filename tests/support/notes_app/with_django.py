@@ -104,7 +104,7 @@ def view(service: Service, request: Any, tenant: str, action: str, name: str) ->
     Note.objects.exists()  # imitate an earlier query, such as an authentication check
     if service.mode != "caller":
         return (write_atomically if service.mode == "own" else write)(service, action, name)
-    with service.cluster.transaction(timeout=60):
+    with service.cluster.transaction():
         service.cluster.map("notes")[name] = True  # a second participant forces a two-phase commit
         return write(service, action, name)
 
@@ -113,7 +113,7 @@ async def async_view(service: Service, request: Any, tenant: str, action: str, n
     await Note.objects.aexists()
     if service.mode != "caller":
         return await sync_to_async(write_atomically if service.mode == "own" else write)(service, action, name)
-    async with service.cluster.transaction(timeout=60):
+    async with service.cluster.transaction():
         service.cluster.map("notes")[name] = True
         return await sync_to_async(write)(service, action, name)
 

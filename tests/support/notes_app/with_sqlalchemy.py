@@ -89,7 +89,7 @@ def _serve(session: Session, service: Service, action: str, name: str) -> dict[s
     If `service.mode` is "caller" and the request writes to the database, use an outer coordlib transaction as well.
     """
     is_caller = service.mode == "caller" and action != "look"
-    with service.cluster.transaction(timeout=60) if is_caller else nullcontext(), session.begin():
+    with service.cluster.transaction() if is_caller else nullcontext(), session.begin():
         if is_caller:
             service.cluster.map("notes")[name] = True  # a second participant forces a two-phase commit
         return write(session, service, action, name)
@@ -176,7 +176,7 @@ async def start_async_fastapi(service: Service, driver: str, scope: Any) -> None
         session: Any = Depends(open_session, scope=scope),  # noqa: B008
     ) -> dict[str, str]:
         is_caller = service.mode == "caller" and action != "look"
-        async with cluster.transaction(timeout=60) if is_caller else nullcontext(), session.begin():
+        async with cluster.transaction() if is_caller else nullcontext(), session.begin():
             if is_caller:
                 await cluster.map("notes").put(name, True)
             answer: dict[str, str] = await session.run_sync(write, service, action, name)
