@@ -1,9 +1,12 @@
-# Each target installs the packages that it needs into .venv, so you only need Python 3.14 or later and make.
+# Each target installs the packages that it needs into .venv, so you only need Python 3.15 and make.
 # `make help` prints the comments that begin with two hashes. docs/internals/testing.md describes the test targets.
 PYTHON ?= python3
 VENV := .venv
 PY := $(VENV)/bin/python
 DEV := $(VENV)/.installed
+
+# A few targets also need Python 3.14, for packages that have no build for 3.15.
+PYTHON_3_14 ?= python3.14
 
 # Tests and benchmarks start many processes, which start faster if the compiled modules are cached.
 unexport PYTHONDONTWRITEBYTECODE
@@ -42,7 +45,7 @@ docs: $(VENV)/.group-docs ## Build the documentation site
 	@echo "Open build/site/index.html"
 
 ## Everyday checks
-.PHONY: format lint test test-all coverage
+.PHONY: format lint test test-all test-fallback coverage
 
 format: $(DEV) ## Format the code and the Markdown files
 	$(PY) -m ruff check --fix-only .
@@ -50,10 +53,11 @@ format: $(DEV) ## Format the code and the Markdown files
 	$(VENV)/bin/rumdl fmt .
 
 lint: $(DEV) ## Check the style and the types
-	$(PY) -m ruff check .
-	$(PY) -m ruff format --check .
-	$(VENV)/bin/rumdl check .
-	$(PY) -m mypy
+	@status=0; \
+	for check in "ruff check ." "ruff format --check ." "rumdl check ." mypy; do \
+		echo "$$check"; $(VENV)/bin/$$check || status=1; \
+	done; \
+	exit $$status
 
 # Tests often wait, so there is one more worker than there are processors.
 WORKERS ?= $(shell expr $$(getconf _NPROCESSORS_ONLN) + 1)
@@ -65,12 +69,26 @@ CELLS ?= $(or $(LOG),$(if $(SHARDS),shards))
 test: $(VENV)/.group-test ## Run the quick suite, in about three minutes; ARGS is passed to pytest
 	$(PY) $(IMITATION) -m pytest $(IN_PARALLEL) --suite quick $(if $(CELLS),--cells $(CELLS) tests/contract) $(ARGS)
 
+# Ray has no build for Python 3.15, and uWSGI can be built only if Python has a shared library to link it with. The tests
+# of what this Python lacks are left to test-fallback. FALLBACK is the expression for their markers.
+HAS_LIBPYTHON := $(shell $(PYTHON) -c 'import glob, sysconfig; \
+	print(*glob.glob("{LIBDIR}/libpython{LDVERSION}.[sd]*".format_map(sysconfig.get_config_vars())))' 2>/dev/null)
+FALLBACK := ray$(if $(HAS_LIBPYTHON),, or uwsgi)
+SERVERS := $(VENV)/.group-test-servers $(if $(HAS_LIBPYTHON),$(VENV)/.group-uwsgi)
+
 # The timeout is generous because it only has to catch a test that hangs, and the slow tests slow each other down.
-ALL_TESTS := $(IN_PARALLEL) --cells all --timeout 600
-test-all: $(DEV) $(VENV)/.group-test-servers ## Run all tests, with every driver, framework and kind of cluster
+ALL_TESTS := $(IN_PARALLEL) --cells all --timeout 600 -m "not ($(FALLBACK))"
+test-all: $(DEV) $(SERVERS) ## Run the tests with every driver, framework and kind of cluster
 	$(PY) $(IMITATION) -m pytest $(ALL_TESTS) $(ARGS)
 
-coverage: $(DEV) $(VENV)/.group-test-servers ## Measure the branch coverage of all tests, including child processes
+FALLBACK_VENV := build/fallback
+test-fallback: ## Run the remaining tests on Python 3.14: Ray's, and uWSGI's if this Python cannot link it
+	@$(MAKE) --silent PYTHON=$(PYTHON_3_14) VENV=$(FALLBACK_VENV) $(FALLBACK_VENV)/.group-test-fallback \
+		$(if $(HAS_LIBPYTHON),,$(FALLBACK_VENV)/.group-uwsgi)
+	$(FALLBACK_VENV)/bin/python -m pytest --quiet --timeout 600 -m "$(FALLBACK)" tests/project/test_docs.py \
+		tests/integration/test_application_servers.py tests/integration/test_uwsgi.py $(ARGS)
+
+coverage: $(DEV) $(SERVERS) ## Measure the branch coverage of the tests, including child processes
 	$(PY) -m coverage erase
 	$(PY) -m coverage run -m pytest $(ALL_TESTS) $(ARGS)
 	$(PY) -m coverage combine --quiet
@@ -167,8 +185,10 @@ systemd: $(DEV) ## Run the deployment guide's units under a real systemd on thre
 ## Compatibility
 .PHONY: servers versions orm-suites orm-suites-sqlalchemy orm-suites-django
 
-servers: $(DEV) $(VENV)/.group-test-servers ## Run every application server with every framework (needs PostgreSQL and Redis)
-	REQUIRE_DATABASES=1 $(PY) -m pytest --verbose --all-frameworks tests/integration/test_application_servers.py $(ARGS)
+servers: $(DEV) $(SERVERS) ## Run every application server with every framework (needs PostgreSQL and Redis)
+	REQUIRE_DATABASES=1 $(PY) -m pytest --verbose --all-frameworks -m "not ($(FALLBACK))" \
+		tests/integration/test_application_servers.py $(ARGS)
+	$(if $(HAS_LIBPYTHON),,REQUIRE_DATABASES=1 $(MAKE) test-fallback ARGS=--all-frameworks)
 
 # These environments deliberately ignore constraints.txt. The oldest drivers have wheels only up to Python 3.14.
 ADAPTERS := aiohttp|asyncpg|django|mariadb|mysqlclient|postgresql|psycopg2|sqlalchemy
@@ -177,7 +197,7 @@ OLDEST += celery==5.4.0 dramatiq==1.17.0 huey==2.5.1 rq==2.6.1 # django-rq needs
 DATABASE_TESTS := tests/integration/databases
 versions: versions-oldest versions-newest ## Test the oldest and newest ORMs and drivers (needs the database servers)
 versions-%:
-	$(PYTHON) -m venv --clear build/$@
+	$(if $(filter oldest,$*),$(PYTHON_3_14),$(PYTHON)) -m venv --clear build/$@
 	build/$@/bin/pip install --quiet --editable '.[mysqlclient]' --group test-integrations \
 		$(if $(filter oldest,$*),$(OLDEST))
 	build/$@/bin/pip list | grep -iE '^(asyncpg|django|mysqlclient|psycopg|psycopg2-binary|pymysql|sqlalchemy) '
@@ -208,7 +228,7 @@ build/orm-suites/%/.unpacked: | $(VENV)/.created
 # To run only some tables, name them, as in ARGS="locks maps". The modelled tables need root. ARGS=--publish runs every
 # row, and needs etcd 3.5 or later first on the PATH. See docs/reference/performance.md.
 SYSTEM_PYTHON = $(shell PATH=$$(getconf PATH) command -v python3)
-BENCH_PYTHON ?= $(shell $(SYSTEM_PYTHON) -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null \
+BENCH_PYTHON ?= $(shell $(SYSTEM_PYTHON) -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null \
 	&& echo $(SYSTEM_PYTHON) || echo $(PYTHON))
 BENCH_VENV = build/bench-$(subst /,-,$(BENCH_PYTHON))
 bench: ## Compare coordlib with etcd, PostgreSQL, Redis and ZooKeeper, in up to 30 minutes
@@ -233,7 +253,7 @@ hooks: $(DEV) $(VENV)/.group-maintenance ## Install a Git hook that formats and 
 
 # UPGRADE= only adds and removes pins after a change to pyproject.toml. UPGRADE="-P ruff" upgrades one package.
 UPGRADE ?= --upgrade
-GROUPS := test-integrations test-servers lint release maintenance docs
+GROUPS := test-integrations test-servers test-fallback uwsgi lint release maintenance docs
 update-pins: | $(VENV)/.created ## Pin the newest version of every package in constraints.txt
 	$(PY) -m pip install --quiet --constraint constraints.txt uv
 	echo '--editable .' | $(PY) -m uv pip compile --quiet --universal --python-version 3.14 --no-annotate $(UPGRADE) \
@@ -244,9 +264,10 @@ clean: ## Delete .venv, the caches and all build output
 	rm -rf $(VENV) build dist .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-# Unlike pip's --constraint option, these variables also pin the build backend, in old and new versions of pip.
+# Unlike pip's --constraint option, these variables also pin the build backend, in old and new versions of pip. Compiling
+# would take most of the time, and most of the installed modules are never imported.
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
-INSTALL := PIP_CONSTRAINT=constraints.txt PIP_BUILD_CONSTRAINT=constraints.txt $(PY) -m pip install --quiet
+INSTALL := PIP_CONSTRAINT=constraints.txt PIP_BUILD_CONSTRAINT=constraints.txt $(PY) -m pip install --quiet --no-compile
 
 # Each of these rules creates its marker file last, so that an interrupted installation is repeated.
 $(VENV)/.created:

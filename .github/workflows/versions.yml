@@ -17,7 +17,7 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { packages: oldest, python: "3.14" }
+          - { packages: oldest, python: "3.14" } # the oldest drivers have no build for 3.15
           - { packages: newest, python: "3.15" }
     # This is Debian 12 with a compiler.
     container:
