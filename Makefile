@@ -291,3 +291,10 @@ $(VENV)/.group-%: pyproject.toml constraints.txt | $(VENV)/.created
 $(DEV): pyproject.toml constraints.txt | $(VENV)/.created
 	$(INSTALL) --editable . --group test-integrations --group lint
 	@touch $@
+
+# CI needs all of these, and one run of pip is much faster than one for each. EXTRAS is a comma-separated list.
+.PHONY: install-for-ci
+CI_GROUPS := test-integrations lint test-servers release docs
+install-for-ci: | $(VENV)/.created
+	$(INSTALL) --editable '.[$(EXTRAS)]' $(addprefix --group ,$(CI_GROUPS))
+	@touch $(DEV) $(addprefix $(VENV)/.,installed-library extra-postgresql $(addprefix group-,$(CI_GROUPS)))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import os
 import shutil
 import signal
@@ -38,9 +37,6 @@ settings.register_profile(
     "repeatable", settings(), derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.load_profile("repeatable")
-
-# At the default threshold, a test that builds a large structure spends a third of its time collecting garbage.
-gc.set_threshold(10_000)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
@@ -240,4 +236,4 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
     elif suite == "rest":
         items[:] = [item for item in items if not suites.is_quick(item)]
     elif suite == "sample":
-        items[:] = suites.sample_of([item for item in items if not suites.is_quick(item)], config)
+        items[:] = [item for item in items if not suites.is_quick(item) and suites.is_in_sample(item)]

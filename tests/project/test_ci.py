@@ -37,6 +37,10 @@ def leaking():
 def test_in_the_body():
     leak()
 
+def test_after_many_automatic_collections():
+    kept = leak()
+    [[] for _ in range(500_000)]
+
 def test_in_a_fixture(leaking):
     pass
 
@@ -45,6 +49,16 @@ def test_in_a_log_record():
 
 def test_innocent():
     import gc; gc.collect()
+
+@pytest.fixture(scope="module")
+def shared():
+    return leak()
+
+def test_first_user(shared):
+    pass
+
+def test_last_of_the_module():
+    pass
 """
 
 
@@ -63,7 +77,13 @@ def test_a_leak_fails_the_test_that_caused_it(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "pytest", *options, tmp_path / "test_leaks.py"]
     lines = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout.splitlines()
     blamed = [line.split()[1].rpartition("::")[2] for line in lines if line.startswith(("ERROR ", "FAILED "))]
-    assert blamed == ["test_in_the_body", "test_in_a_fixture", "test_in_a_log_record"]
+    assert blamed == [
+        "test_in_the_body",
+        "test_after_many_automatic_collections",
+        "test_in_a_fixture",
+        "test_in_a_log_record",
+        "test_last_of_the_module",
+    ]
 
 
 def git(repository: Path, *arguments: str) -> None:

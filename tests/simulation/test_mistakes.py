@@ -12,6 +12,7 @@ from tests.simulation import mistakes
 GUIDE = Path(__file__).resolve().parents[2] / "docs/guide/testing-your-application.md"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", mistakes.SCENARIOS)
 def test_a_seed_finds_the_mistake_and_passes_its_correction(
     scenario: mistakes.Scenario, monkeypatch: pytest.MonkeyPatch

@@ -6,17 +6,15 @@ packages. It consists of the modules in `QUICK_MODULES`, without their slow test
 databases and drivers, plus the `QUICK_TESTS`. It imports no other test module. If it skipped the tests whose packages
 are missing instead, what it covers would depend on what had been installed before.
 
-The sample has the `WHOLE_MODULES`, and a share of every other module. It does not vary between commits, so that a fault
-which it has missed does not fail an unrelated change. With `--changed-since COMMIT`, it also has all tests of the
-modules that the changes since that commit are likely to break.
+The sample has the `WHOLE_MODULES`, and a share of the other tests, which are chosen by their names. It does not vary
+between commits, so that a fault which it has missed does not fail an unrelated change. With `--changed-since COMMIT`,
+it also has all tests of the modules that the changes since that commit are likely to break.
 """
 
 from __future__ import annotations
 
-import math
 import subprocess
 import zlib
-from collections import defaultdict
 from collections.abc import Sequence
 from fnmatch import fnmatch
 from functools import cache
@@ -176,16 +174,8 @@ def is_affected(path: Path, config: pytest.Config) -> bool:
     return commit is not None and _matches(_module_of(path), affected_modules(commit))
 
 
-def sample_of(tests: Sequence[pytest.Function], config: pytest.Config) -> list[pytest.Function]:
-    """Return the tests that are in the sample, in their original order. Every module contributes at least one."""
-    modules: defaultdict[Path, list[pytest.Function]] = defaultdict(list)
-    for test in tests:
-        modules[test.path].append(test)
-    chosen: set[pytest.Function] = set()
-    for path, candidates in modules.items():
-        if _matches(_module_of(path), WHOLE_MODULES) or is_affected(path, config):
-            chosen.update(candidates)
-        else:
-            candidates.sort(key=lambda test: zlib.crc32(test.name.encode()))
-            chosen.update(candidates[: math.ceil(len(candidates) / SAMPLE_ONE_IN)])
-    return [test for test in tests if test in chosen]
+def is_in_sample(test: pytest.Function) -> bool:
+    module = _module_of(test.path)
+    if _matches(module, WHOLE_MODULES) or is_affected(test.path, test.config):
+        return True
+    return zlib.crc32(f"{module} {test.name}".encode()) % SAMPLE_ONE_IN == 0

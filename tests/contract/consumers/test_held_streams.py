@@ -236,6 +236,7 @@ async def test_an_async_group_holds_a_stream_and_can_replay_it(cluster, base):
     assert handled == [1, 2]
 
 
+@pytest.mark.slow
 def test_every_event_is_handled_in_order_after_a_long_outage():
     sent = defaultdict(list)
 

@@ -151,7 +151,7 @@ def test_callbacks_run_in_order_and_continue_after_an_exception(
 
 
 @pytest.mark.parametrize("consistency", ["linearizable", "eventual"])
-@pytest.mark.parametrize("seconds", [4, 300])
+@pytest.mark.parametrize("seconds", [4, pytest.param(300, marks=pytest.mark.slow)])
 def test_leaving_the_block_waits_for_the_running_callback(
     consistency: Any, seconds: int, caplog: pytest.LogCaptureFixture
 ) -> None:

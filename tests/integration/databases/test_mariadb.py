@@ -835,8 +835,10 @@ def test_missing_settings_and_privileges_are_named(maria: Maria) -> None:
 
 @only_mysql
 def test_the_error_and_doctor_give_the_statements_that_make_mysql_safe(
-    maria: Maria, capsys: pytest.CaptureFixture[str]
+    maria: Maria, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.delenv("COORDLIB_TRANSACTION_TIMEOUT")  # with any setting, `doctor` would check the cluster too
+
     def doctor(exit_code: int) -> str:
         assert main(["doctor", "--database", maria.url.replace("root@", "owner@")]) == exit_code
         return capsys.readouterr().out
