@@ -145,6 +145,9 @@ class ResourceBase(Resource[C]):
         invariant(bqual.startswith(self.tag), "the bqual %r is not of resource %r", bqual, self.name)
         return bqual
 
+    def note_branch(self) -> None:
+        """Record that the application has begun a branch, on any connection."""
+
 
 class Phase(Enum):
     """The stages in the life cycle of a database branch."""
@@ -182,6 +185,7 @@ class BranchBase(Branch[C], Generic[R, C]):
 
     def __init__(self, resource: R, connection: C, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> None:
         super().__init__(resource, bqual, connection)
+        resource.note_branch()
         self.gtid = gtid
         self.phase = Phase.ACTIVE
         self._remaining_s = remaining_s  # the number of seconds until the transaction's timeout

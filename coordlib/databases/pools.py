@@ -213,6 +213,9 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         self._is_closed = True
         self._idle.clear()
 
+    def note_branch(self) -> None:
+        self._is_closed = False
+
     def capacity(self) -> int:
         """Return the number of connections that transactions can use at the same time."""
         return self._connections_max
@@ -242,7 +245,6 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
             return begin(connection, gtid, bqual, remaining_s)
 
         self.check_bqual(bqual)
-        self._is_closed = False
         release = self._branch_limit.get().acquire(remaining_s())
         try:
             branch = self._use_idle_or_new(begin_on, remaining_s, partial(begin_on, is_new=True))

@@ -113,8 +113,9 @@ def test_recovery_leaves_no_connection_open_in_a_resource_that_has_been_closed(d
     resource.close()
     assert resource.prepared() == []
     assert [bool(each.closed if isinstance(db, Postgres) else not each.open) for each in opened] == [True]
-    for _ in range(2):  # if the application uses the resource again, its connections are reused as before
-        db.begin(resource).rollback()
+    with db.connect() as own:  # if the application uses the resource again, it keeps its connections as before
+        resource.enlist(own, *branch_arguments(resource)).rollback()
+    for _ in range(2):
         resource.prepared()
     assert len(opened) == 2
 
