@@ -159,6 +159,8 @@ def _is_retry(task: Any, options: dict[str, Any]) -> bool:
 
     That attempt must not be deferred. `retry` then raises an exception, which would abort the transaction and drop it.
     """
+    if not options.get("retries"):
+        return False  # a task has no `request` while another thread is still binding it, on its first use
     request = task.request
     if request.called_directly or request.is_eager:
         return False

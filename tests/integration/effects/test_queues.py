@@ -387,6 +387,16 @@ def in_worker(task: Any) -> Iterator[None]:
     task.pop_request()
 
 
+def test_a_task_can_be_sent_while_another_thread_is_binding_it(
+    cluster: Cluster, q: Queues, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(q.celery_echo, "request_stack", None)  # Celery sets this last
+    with cluster.transaction():
+        q.celery_echo.delay(1)
+        assert q.redis.llen("celery") == 0
+    assert q.redis.llen("celery") == 1
+
+
 def test_a_retry_survives_the_abort_even_if_the_task_postpones_itself(cluster: Cluster, q: Queues) -> None:
     class AfterCommit(celery.Task):  # type: ignore[misc]
         def apply_async(self, *arguments: Any, **options: Any) -> None:
