@@ -8,6 +8,7 @@ Several versions can be in use on a host at once, for example during a deploymen
 from __future__ import annotations
 
 import contextlib
+import glob
 import hashlib
 import json
 from collections.abc import Sequence
@@ -137,7 +138,8 @@ def _code_digest() -> str:
     """
     digest = hashlib.sha256()
     package_root = Path(__file__).parents[2]
-    for path in sorted(package_root.rglob("*.py")):
+    # `Path.rglob` would import `glob` on the supervisor's thread, and a fork could then copy it half-loaded.
+    for name in sorted(glob.glob("**/*.py", root_dir=package_root, recursive=True)):
         with contextlib.suppress(FileNotFoundError):  # the package is being reinstalled
-            digest.update(path.read_bytes())
+            digest.update((package_root / name).read_bytes())
     return digest.hexdigest()
