@@ -121,6 +121,7 @@ def cluster(cell: Cell, request: pytest.FixtureRequest) -> Iterator[Any]:
             adapter.run_task(instance.start())
             yield instance if inspect.iscoroutinefunction(request.function) else adapter.wrap(instance)
         finally:
+            del request.node.stash[ADAPTER]  # pytest keeps every test until the end, and would keep its cluster too
             adapter.run_task(instance.close())
 
 
