@@ -243,6 +243,7 @@ def test_the_code_blocks_of_a_page_run(
         return capsys.readouterr().out.splitlines()
 
     module = ModuleType("page")
+    del module.__spec__  # if it is None, formatting a traceback through the page causes a warning
     monkeypatch.setitem(sys.modules, "page", module)  # dataclasses look up field types in sys.modules
     with asyncio.Runner() as runner, ExitStack() as stack:
         _close_clusters_with(stack, monkeypatch)
