@@ -15,11 +15,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import urlencode
 
 import httpx
+import psutil
 import psycopg
 import pytest
 from celery import Celery
@@ -270,6 +272,7 @@ class Server(ABC):
         self._environment = {
             **{name: value for name, value in clean_environment().items() if not name.startswith("DJANGO_")},
             "PYTHONPATH": os.pathsep.join(map(str, (ROOT, ROOT / "transports", directory))),
+            "PYTHONFAULTHANDLER": "1",
             "CONNINFO": conninfo,
             "DATABASE_URL": "postgresql+psycopg:///?" + urlencode(psycopg.conninfo.conninfo_to_dict(conninfo)),
             "COORDLIB_CLUSTER": "shop",
@@ -286,8 +289,14 @@ class Server(ABC):
         )
 
     def close(self) -> None:
-        """Kill any processes of the server that are left, and its member."""
+        """Kill any processes of the server that are left, and its member. They first print their threads' stacks."""
         self.client.close(timeout=0)
+        if self.process.poll() is None:
+            server = psutil.Process(self.process.pid)
+            for process in [*server.children(recursive=True), server]:  # one at a time, to keep the stacks apart
+                with suppress(psutil.NoSuchProcess):
+                    process.send_signal(signal.SIGBUS)  # unlike SIGABRT, no server has a handler of its own for it
+                    until(partial(has_ended, process.pid))
         with suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait()
