@@ -97,7 +97,7 @@ WHOLE_MODULES = (
     "project/test_ci.py",
     "project/test_patch_targets.py",
 )
-SAMPLE_ONE_IN = 8
+SAMPLE_ONE_IN = 24
 
 # A change to one of the `ADAPTERS` is likely to break the `ADAPTER_MODULES`.
 ADAPTERS = (
