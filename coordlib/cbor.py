@@ -279,3 +279,7 @@ def measure(data: bytes, items_max: int, length_max: int) -> Shape:
             if length > length_max or items > items_max:
                 break
     return Shape(items, longest)
+
+
+# Initialise the parts of cbor2 that messages need, before any thread uses them (see `system.fork`).
+decode(encode({"": [Shape(0, 0), range(0)]}))

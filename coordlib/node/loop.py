@@ -24,7 +24,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from functools import cache, partial
+from functools import partial
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from coordlib.config.model import ClientSettings, MemberSettings
@@ -42,7 +42,6 @@ from coordlib.system import fork, monotonic_ms
 from coordlib.system.threads import check_may_wait
 from coordlib.wire.channel import ChannelIdentity
 from coordlib.wire.keys import ClusterKeys
-from coordlib.wire.primitives import load_cryptography
 from coordlib.wire.transport import FrameTransport, TransportEvent, TransportKeys, TransportSettings, find_transport
 
 __all__ = ["BaseDriver", "Kernel", "monotonic_ms", "wall_ms"]
@@ -145,7 +144,6 @@ class BaseDriver(Generic[K]):
         )
         self._make_transport = find_transport(settings.transport)
         self._needs_keys = getattr(self._make_transport, "needs_keys", True)
-        _load_cryptography_once()  # load it here, because coordlib's threads never import modules
         self.replica = Replica(
             _random_id(),
             HybridClock(monotonic_ms, wall_ms()),
@@ -525,14 +523,6 @@ class BaseDriver(Generic[K]):
             fields = {f"coordlib_{name}": value for name, value in event.fields.items()}
             extra = {"event": event.name, "node": self.name, **fields}
             log.log(event.level, "%s: %s", self.label, event.message, extra=extra)
-
-
-@cache
-def _load_cryptography_once() -> None:
-    # `@cache` lets every call after the first skip the lock `fork.importing`. A member's thread must not wait for that
-    # lock, because the thread that holds it may be waiting for the member to start.
-    with fork.importing:
-        load_cryptography()
 
 
 def _random_id() -> int:

@@ -6,7 +6,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-__all__ = ["hkdf", "load_cryptography", "public_key", "shared_secret"]
+__all__ = ["hkdf", "public_key", "shared_secret"]
 
 
 def hkdf(ikm: bytes, *, salt: bytes, info: bytes, size: int) -> bytes:
@@ -29,11 +29,5 @@ def shared_secret(private: bytes, peer_public: bytes) -> bytes:
     return X25519PrivateKey.from_private_bytes(private).exchange(X25519PublicKey.from_public_bytes(peer_public))
 
 
-def load_cryptography() -> None:
-    """
-    Make `cryptography` import the modules that it loads on the first use of X25519.
-
-    Call this before starting a thread that needs them, because a fork in the middle of an import would leave the child
-    with a partially initialised module.
-    """
-    public_key(bytes(32))
+# Initialise the parts of `cryptography` that these functions need, before any thread uses them (see `system.fork`).
+public_key(hkdf(b"", salt=b"", info=b"", size=32))

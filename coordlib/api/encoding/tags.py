@@ -7,7 +7,7 @@ UUID is stored as 16 bytes with the tag 37.
 
 from __future__ import annotations
 
-from datetime import date, datetime, timezone
+from datetime import UTC, date, datetime, timezone
 from decimal import Decimal
 from functools import cache, partial
 from typing import Any, Final
@@ -159,3 +159,7 @@ TAG_DECODERS: Final = cbor.allow_tags(
         OBJECT_TAG: _restore_object,
     }
 )
+
+# Initialise the parts of cbor2 that these tags need, before any thread uses them (see `system.fork`).
+_SAMPLES: Final = (datetime(2000, 1, 1, tzinfo=UTC), date(2000, 1, 1), UUID(int=0), Decimal(2**64))
+cbor.decode(cbor.encode([to_tagged_item(sample) for sample in _SAMPLES]), tags=TAG_DECODERS)

@@ -714,13 +714,18 @@ def test_locks_are_released_when_a_process_exits_without_closing_its_cluster_obj
 
 
 IMPORTS = """
-import threading
+import builtins, datetime, threading, uuid
 from coordlib.databases import SQLite
 imported = []
-def audit(event, arguments):
-    if event == "import" and threading.current_thread().name.startswith("coordlib-"):
-        imported.append(arguments[0])
-sys.addaudithook(audit)
+def record(name):
+    if threading.current_thread().name.startswith("coordlib-"):
+        imported.append(name)
+def import_and_record(name, globals=None, locals=None, fromlist=(), level=0, *, original=__import__):
+    if fromlist == []:  # only an extension passes a list, as it does when it initialises one of its parts
+        record(name)
+    return original(name, globals, locals, fromlist, level)
+sys.addaudithook(lambda event, arguments: event == "import" and record(arguments[0]))
+builtins.__import__ = import_and_record
 database = cluster.resource(SQLite("shop", os.environ["COORDLIB_DATA_DIR"] + ".db"))
 @cluster.participant("names")
 class Names:
@@ -729,10 +734,11 @@ class Names:
             return text.upper()
 is_called, is_lost = threading.Event(), threading.Event()
 cluster.host_services(wait=False)
-cluster.map("m").watch(on_change=lambda change: is_called.set())
+cluster.map("m").watch(on_change=lambda change: change.value and is_called.set())
 cluster.host_services()
 with cluster.transaction():
-    cluster.map("m")["k"] = cluster.service("names").upper("a")
+    name = cluster.service("names").upper("a")
+    cluster.map("m")["k"] = [name, datetime.datetime.now(datetime.UTC), datetime.date.today(), uuid.uuid4()]
 cluster.lock("a", ttl=0.1, on_lost=lambda grant: is_lost.set()).acquire()
 cluster.map("e", consistency="eventual")["k"] = cluster.ids().mint()
 assert is_called.wait(10) and is_lost.wait(10)
@@ -744,7 +750,7 @@ print(imported)
 @pytest.mark.slow
 @pytest.mark.parametrize("isolation", ["process", "thread"])
 def test_no_thread_of_coordlib_imports_a_module(environment: dict[str, str], isolation: str) -> None:
-    """If a server forked while a background thread was importing, its workers would get a half-initialised module."""
+    """If a server forked while a background thread was importing, its workers would hang on that thread's lock."""
     environment["COORDLIB_MEMBERS"] = environment["COORDLIB_MEMBERS"].replace("127.0.0.1", "localhost")
     with Program(IMPORTS, {**environment, "COORDLIB_ISOLATION": isolation}) as program:
         assert program.line() == "[]"
