@@ -292,9 +292,11 @@ $(DEV): pyproject.toml constraints.txt | $(VENV)/.created
 	$(INSTALL) --editable . --group test-integrations --group lint
 	@touch $@
 
-# CI needs all of these, and one run of pip is much faster than one for each. EXTRAS is a comma-separated list.
+# CI needs all of these packages, and uv installs them much faster than pip. EXTRAS is a comma-separated list.
 .PHONY: install-for-ci
 CI_GROUPS := test-integrations lint test-servers release docs
 install-for-ci: | $(VENV)/.created
-	$(INSTALL) --editable '.[$(EXTRAS)]' $(addprefix --group ,$(CI_GROUPS))
+	$(INSTALL) uv
+	$(PY) -m uv pip install --quiet --constraints constraints.txt --build-constraints constraints.txt \
+		--editable '.[$(EXTRAS)]' $(addprefix --group ,$(CI_GROUPS))
 	@touch $(DEV) $(addprefix $(VENV)/.,installed-library extra-postgresql $(addprefix group-,$(CI_GROUPS)))

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.platforms import needs_linux
 from tests.support.programs import ROOT
-from tests.support.suites import ADAPTER_MODULES, ADAPTERS, TESTS, WHOLE_MODULES, affected_modules
+from tests.support.suites import ADAPTER_MODULES, ADAPTERS, LONG_MODULES, TESTS, WHOLE_MODULES, affected_modules
 
 STEPS = """
 set -euo pipefail
@@ -134,4 +134,5 @@ def test_an_unknown_commit_is_refused(repository: Path) -> None:
 
 def test_the_patterns_that_choose_tests_match_existing_files() -> None:
     assert [pattern for pattern in ADAPTERS if not any(ROOT.glob(pattern))] == []
-    assert [pattern for pattern in (*ADAPTER_MODULES, *WHOLE_MODULES) if not any(TESTS.glob(pattern))] == []
+    patterns = (*ADAPTER_MODULES, *LONG_MODULES, *WHOLE_MODULES)
+    assert [pattern for pattern in patterns if not any(TESTS.glob(pattern))] == []

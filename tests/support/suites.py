@@ -83,19 +83,22 @@ OTHER_DATABASES = frozenset(
     ["asyncpg", "maria", "mariadb", "mariadb_server", "mysql", "mysql_server", "mysqldb", "psycopg2", "pymysql"]
 )
 
-# The sample has all tests of these modules: both ORMs, the three database servers, and the stored data.
+# The sample has all tests of these modules: stored data, the three database servers, and CI's own lists.
 WHOLE_MODULES = (
     "integration/cli/test_releases.py",
     "integration/cli/test_stored_*.py",
-    "integration/databases/test_async_sqlalchemy.py",
-    "integration/databases/test_django.py",
-    "integration/databases/test_mariadb.py",
-    "integration/databases/test_postgresql.py",
-    "integration/databases/test_sqlalchemy.py",
     "integration/databases/test_transactions.py",
     "mutants/test_mutants.py",
     "project/test_ci.py",
     "project/test_patch_targets.py",
+)
+# It has no tests of these, which take ten seconds or more each.
+LONG_MODULES = (
+    "faults/test_pods.py",
+    "faults/test_runs.py",
+    "integration/test_application_servers.py",
+    "project/test_service_guides.py",
+    "unit/machine/test_extreme_commands.py",
 )
 SAMPLE_ONE_IN = 24
 
@@ -178,4 +181,6 @@ def is_in_sample(test: pytest.Function) -> bool:
     module = _module_of(test.path)
     if _matches(module, WHOLE_MODULES) or is_affected(test.path, test.config):
         return True
+    if _matches(module, LONG_MODULES):
+        return False
     return zlib.crc32(f"{module} {test.name}".encode()) % SAMPLE_ONE_IN == 0
