@@ -94,15 +94,9 @@ def _refuse_tag(*_: object) -> NoReturn:
 _NO_TAGS: dict[int, Any] = dict.fromkeys(_BUILTIN_TAGS, _refuse_tag)
 
 
-def allow_tags(tags: Mapping[int, Callable[[Any, bool], Any] | None]) -> dict[int, Any]:
-    """
-    Build the `tags` argument for `decode`, so that it accepts the given tags.
-
-    `tags` maps each tag number to a function that decodes its content, or to None to use cbor2's built-in decoder.
-    """
-    allowed = {**_NO_TAGS, **tags}
-    # cbor2 uses its built-in decoder for a tag that is left out.
-    return {tag: decoder for tag, decoder in allowed.items() if decoder is not None}
+def allow_tags(tags: Mapping[int, Callable[[Any, bool], Any]]) -> dict[int, Any]:
+    """Build the `tags` argument for `decode` from the accepted tags, and the functions that decode their content."""
+    return {**_NO_TAGS, **tags}
 
 
 read: Callable[..., Any] = functools.partial(
@@ -281,5 +275,6 @@ def measure(data: bytes, items_max: int, length_max: int) -> Shape:
     return Shape(items, longest)
 
 
-# Initialise the parts of cbor2 that messages need, before any thread uses them (see `system.fork`).
-decode(encode({"": [Shape(0, 0), range(0)]}))
+# Initialise the parts of cbor2 that coordlib needs, before any thread uses them (see `system.fork`).
+encode([Shape(0, 0), range(0), 2**64])
+decode(encode(cbor2.CBORTag(0, [])), tags={0: lambda content, _: content})

@@ -7,7 +7,7 @@ UUID is stored as 16 bytes with the tag 37.
 
 from __future__ import annotations
 
-from datetime import UTC, date, datetime, timezone
+from datetime import date, datetime, timezone
 from decimal import Decimal
 from functools import cache, partial
 from typing import Any, Final
@@ -150,16 +150,15 @@ def _restore_datetime(text: str, zone: str | None = None, fold: int = 0) -> Any:
 _known_zones: Final = cache(available_timezones)
 
 
+# cbor2's own decoders would look up their classes on first use, under a lock that a fork can copy (see `system.fork`).
 TAG_DECODERS: Final = cbor.allow_tags(
     {
-        **dict.fromkeys((_DATETIME_TAG, _UUID_TAG, _DATE_TAG)),  # cbor2 decodes these itself
+        _DATETIME_TAG: lambda text, _: datetime.fromisoformat(text),
+        _DATE_TAG: lambda text, _: date.fromisoformat(text),
+        _UUID_TAG: lambda data, _: UUID(bytes=data),
         _BIG_INTEGER_TAG: partial(_restore_big_integer, is_negative=False),
         _NEGATIVE_BIG_INTEGER_TAG: partial(_restore_big_integer, is_negative=True),
         _DECIMAL_TAG: _restore_decimal,
         OBJECT_TAG: _restore_object,
     }
 )
-
-# Initialise the parts of cbor2 that these tags need, before any thread uses them (see `system.fork`).
-_SAMPLES: Final = (datetime(2000, 1, 1, tzinfo=UTC), date(2000, 1, 1), UUID(int=0), Decimal(2**64))
-cbor.decode(cbor.encode([to_tagged_item(sample) for sample in _SAMPLES]), tags=TAG_DECODERS)
