@@ -45,7 +45,8 @@ Source: http://cbor.schmorp.de/generic-object
 def to_tagged_item(value: Any) -> cbor2.CBORTag:
     """Convert a datetime, date, UUID or Decimal to a tagged CBOR item. Raise `Unfit` for any other type."""
     kind = type(value)
-    if kind is datetime:
+    is_standard = kind.__module__ in ("datetime", "freezegun.api")  # freezegun swaps the classes for its own
+    if is_standard and isinstance(value, datetime):
         if type(value.tzinfo) is timezone:  # a fixed offset
             return cbor2.CBORTag(_DATETIME_TAG, value.isoformat())
         if value.utcoffset() is None:
@@ -61,7 +62,7 @@ def to_tagged_item(value: Any) -> cbor2.CBORTag:
         if zone := _equivalent_zone(value):
             return cbor2.CBORTag(OBJECT_TAG, ["python/datetime", value.isoformat(), zone, value.fold])
         return cbor2.CBORTag(_DATETIME_TAG, value.isoformat())
-    if kind is date:
+    if is_standard and isinstance(value, date):
         return cbor2.CBORTag(_DATE_TAG, value.isoformat())
     if kind is UUID:
         return cbor2.CBORTag(_UUID_TAG, value.bytes)
