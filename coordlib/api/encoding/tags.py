@@ -138,6 +138,13 @@ def _restore_decimal(content: Any, _: bool) -> Decimal:
     return Decimal(f"{mantissa}E{exponent}")
 
 
+def _restore_aware_datetime(content: Any, _: bool) -> datetime:
+    value = datetime.fromisoformat(content)
+    if value.tzinfo is None:
+        raise ValueError("a datetime with the standard tag must have an offset")
+    return value
+
+
 def _restore_datetime(text: str, zone: str | None = None, fold: int = 0) -> Any:
     value = datetime.fromisoformat(text)
     # `available_timezones` does not list the variants of each zone under "posix/" and "right/".
@@ -154,7 +161,7 @@ _known_zones: Final = cache(available_timezones)
 # cbor2's own decoders would look up their classes on first use, under a lock that a fork can copy (see `system.fork`).
 TAG_DECODERS: Final = cbor.allow_tags(
     {
-        _DATETIME_TAG: lambda text, _: datetime.fromisoformat(text),
+        _DATETIME_TAG: _restore_aware_datetime,
         _DATE_TAG: lambda text, _: date.fromisoformat(text),
         _UUID_TAG: lambda data, _: UUID(bytes=data),
         _BIG_INTEGER_TAG: partial(_restore_big_integer, is_negative=False),

@@ -160,6 +160,14 @@ def test_numbers_that_would_freeze_a_reader_are_refused(item: object) -> None:
         decode_value(encode_canonical(item))
 
 
+@pytest.mark.parametrize(
+    "item", [CBORTag(0, "2020-01-01T00:00:00"), CBORTag(0, 5), CBORTag(1004, "x"), CBORTag(37, b"short")], ids=repr
+)
+def test_malformed_dates_and_uuids_are_refused(item: CBORTag) -> None:
+    with pytest.raises(CBORError):
+        decode_value(encode_canonical(item))
+
+
 @pytest.mark.parametrize("encoded", ["c100", "d81c80", "d8236161", "d81b816161", "d81b00", "d9010280"])
 def test_unsupported_tags_are_refused(encoded: str) -> None:
     # The cases cover numeric timestamps, shared references, regular expressions, unknown types and sets.
