@@ -95,7 +95,7 @@ _NO_TAGS: dict[int, Any] = dict.fromkeys(_BUILTIN_TAGS, _refuse_tag)
 
 
 def allow_tags(tags: Mapping[int, Callable[[Any, bool], Any]]) -> dict[int, Any]:
-    """Build the `tags` argument for `decode` from the accepted tags, and the functions that decode their content."""
+    """Build the `tags` argument for `decode`, given a mapping from each accepted tag to its decoder."""
     return {**_NO_TAGS, **tags}
 
 
@@ -275,6 +275,7 @@ def measure(data: bytes, items_max: int, length_max: int) -> Shape:
     return Shape(items, longest)
 
 
-# Initialise the parts of cbor2 that coordlib needs, before any thread uses them (see `system.fork`).
+# Trigger cbor2's lazy initialisation now, so that a fork cannot interrupt it later (see `system.fork`). It has separate
+# steps for subclasses, other sequences, big integers and tags.
 encode([Shape(0, 0), range(0), 2**64])
 decode(encode(cbor2.CBORTag(0, [])), tags={0: lambda content, _: content})

@@ -29,5 +29,5 @@ def shared_secret(private: bytes, peer_public: bytes) -> bytes:
     return X25519PrivateKey.from_private_bytes(private).exchange(X25519PublicKey.from_public_bytes(peer_public))
 
 
-# Initialise the parts of `cryptography` that these functions need, before any thread uses them (see `system.fork`).
+# Trigger the lazy initialisation of `cryptography` now, so that a fork cannot interrupt it later (see `system.fork`).
 public_key(hkdf(b"", salt=b"", info=b"", size=32))

@@ -289,7 +289,7 @@ class Server(ABC):
         )
 
     def close(self) -> None:
-        """Kill any processes of the server that are left, and its member. They first print their threads' stacks."""
+        """Kill the server's remaining processes, printing their stack traces, and then kill its member."""
         self.client.close(timeout=0)
         if self.process.poll() is None:
             server = psutil.Process(self.process.pid)

@@ -83,7 +83,7 @@ OTHER_DATABASES = frozenset(
     ["asyncpg", "maria", "mariadb", "mariadb_server", "mysql", "mysql_server", "mysqldb", "psycopg2", "pymysql"]
 )
 
-# The sample has all tests of these modules: stored data, the three database servers, and CI's own lists.
+# The sample includes these modules in full. They cover stored data, the three database servers and CI itself.
 WHOLE_MODULES = (
     "integration/cli/test_releases.py",
     "integration/cli/test_stored_*.py",
@@ -92,7 +92,7 @@ WHOLE_MODULES = (
     "project/test_ci.py",
     "project/test_patch_targets.py",
 )
-# It has no tests of these, which take ten seconds or more each.
+# The sample excludes these modules, because many of their tests take ten seconds or more.
 LONG_MODULES = (
     "faults/test_pods.py",
     "faults/test_runs.py",

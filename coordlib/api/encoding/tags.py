@@ -158,7 +158,7 @@ def _restore_datetime(text: str, zone: str | None = None, fold: int = 0) -> Any:
 _known_zones: Final = cache(available_timezones)
 
 
-# cbor2's own decoders would look up their classes on first use, under a lock that a fork can copy (see `system.fork`).
+# Avoid cbor2's built-in decoders, because their lazy initialisation is not fork-safe (see `system.fork`).
 TAG_DECODERS: Final = cbor.allow_tags(
     {
         _DATETIME_TAG: _restore_aware_datetime,

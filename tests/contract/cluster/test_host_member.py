@@ -721,7 +721,7 @@ def record(name):
     if threading.current_thread().name.startswith("coordlib-"):
         imported.append(name)
 def import_and_record(name, globals=None, locals=None, fromlist=(), level=0, *, original=__import__):
-    if fromlist == []:  # only an extension passes a list, as it does when it initialises one of its parts
+    if fromlist == []:  # only extension modules pass a list, typically during lazy initialisation
         record(name)
     return original(name, globals, locals, fromlist, level)
 sys.addaudithook(lambda event, arguments: event == "import" and record(arguments[0]))
@@ -750,7 +750,7 @@ print(imported)
 @pytest.mark.slow
 @pytest.mark.parametrize("isolation", ["process", "thread"])
 def test_no_thread_of_coordlib_imports_a_module(environment: dict[str, str], isolation: str) -> None:
-    """If a server forked while a background thread was importing, its workers would hang on that thread's lock."""
+    """If a server forked while a background thread was importing, its workers could inherit a held lock and hang."""
     environment["COORDLIB_MEMBERS"] = environment["COORDLIB_MEMBERS"].replace("127.0.0.1", "localhost")
     with Program(IMPORTS, {**environment, "COORDLIB_ISOLATION": isolation}) as program:
         assert program.line() == "[]"
