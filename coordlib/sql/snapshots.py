@@ -1,7 +1,7 @@
 """
 Which statements take a transaction's snapshot, and which read from it, at an isolation level that has one.
 
-These checks run outside locks too, on texts that may never be repeated, so they use patterns instead of the lexer.
+These checks run outside locks too, on texts that may never be repeated, so they use patterns where they can.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import re
 from typing import Final
 
 from coordlib.sql.lexer import Dialect
-from coordlib.sql.statements import read_savepoint
+from coordlib.sql.statements import Impact, describe, read_savepoint
 from coordlib.sql.vocabulary import QUERY_STARTS, ROW_CHANGES
 
 __all__ = ["ISOLATION_QUERIES", "SNAPSHOT_LEVELS", "ends_transaction", "first_word", "reads_snapshot", "takes_snapshot"]
@@ -34,6 +34,8 @@ _BEFORE_SNAPSHOT: Final = frozenset(
 _FROM_TABLE: Final = re.compile(r"\bfrom\s+(?!\(\s*values\b|dual\b)")
 _SERVER_STATE: Final = re.compile(r"\b(?:variables|status|warnings)\b", re.IGNORECASE)
 _LOCKING: Final = re.compile(r"\b(?:for\s+update|for\s+share|in\s+share\s+mode)\b")
+_SUBQUERY: Final = re.compile(r"(?:\(\s*|\bunion\s+(?:all\s+)?)select\b")
+_LOCKS_SOME_TABLES: Final = re.compile(r"\bfrom\b.*(?:,|\bjoin\b).*\bfor\s+\w+\s+of\b", re.DOTALL)
 
 
 def first_word(text: str) -> str:
@@ -64,17 +66,29 @@ def reads_snapshot(text: str, word: str, dialect: Dialect) -> bool:
     """Return True if the statement can miss a row that was committed after the snapshot was taken."""
     if dialect is Dialect.OTHER:
         return False
-    if word in ("call", "table"):
+    if word in ("call", "do", "table"):
         return True
     if word in QUERY_STARTS:
-        text = text.lower()
+        lower = text.lower()
         # MySQL's locking reads see the latest rows. PostgreSQL's fail on a changed row, but miss a new one.
-        is_current = dialect is Dialect.MARIADB and ("update" in text or "share" in text) and _LOCKING.search(text)
-        return not is_current and _reads_table(text)
+        is_current = dialect is Dialect.MARIADB and ("update" in lower or "share" in lower) and _locks_all_tables(lower)
+        if not is_current and _reads_table(lower):
+            return True
+        # An unknown function may be a stored one, which can read any table.
+        return "(" in text and "nextval" not in lower and Impact.MAY_WRITE in describe(text, dialect).impact
     if dialect is Dialect.POSTGRESQL and word in ROW_CHANGES:
         _, _, subquery = text.lower().partition("select ")
         return _reads_table(subquery)
     return False
+
+
+def _locks_all_tables(text: str) -> bool:
+    """Return True if each SELECT has a locking clause, because one covers neither subqueries nor what OF leaves out."""
+    *clauses, tail = _LOCKING.split(text)
+    outermost, *subqueries = _SUBQUERY.split(text.lstrip("( ")) if text.count("select") > 1 else [text]
+    only_wraps = ")" in tail and subqueries and not _reads_table(outermost.rstrip())  # as in order to count the rows
+    needed = len(subqueries) if only_wraps else len(subqueries) + 1
+    return len(clauses) >= needed and not (" of " in text and _LOCKS_SOME_TABLES.search(text))
 
 
 def _reads_table(text: str) -> bool:

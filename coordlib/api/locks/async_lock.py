@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 from coordlib.api.base import AsyncBlock
 from coordlib.api.locks import inspection
 from coordlib.api.locks.grants import Grant
@@ -35,14 +37,14 @@ class AsyncLock(LockBase, AsyncBlock):
 
     async def release(self, *, wait: bool = True) -> None:
         """Release the lock that the calling task acquired. See `Lock.release`."""
+        error = sys.exception()
         try:
-            await self._node.arun(self._release_gen(wait), "locks.release", self.name)
-        except ClusterClosed:
-            self._abandon_revoked_hold()
-            raise
+            await self._node.arun(self._release_gen(wait, error), "locks.release", self.name)
+        except ClusterClosed as closed:
+            self._handle_release_after_close(closed, error)
 
     async def locked(self) -> bool:
-        """Return True if a new acquisition would have to wait."""
+        """Return True if another caller would have to wait for the lock."""
         return await self._node.arun(inspection.locked_gen(self._spec), "locks.locked", self.name)
 
     async def info(self) -> LockInfo:

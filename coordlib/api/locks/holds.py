@@ -9,17 +9,18 @@ Both are recorded in context variables, so a task inherits the holds and the kee
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Sequence
 from contextvars import ContextVar
 from typing import Final, Protocol
 from weakref import ref
 
 from coordlib.api.base import Node
+from coordlib.api.locks import kept
 from coordlib.api.locks.acquisition import Acquisition, KeeperView
 from coordlib.api.locks.grants import GrantState
-from coordlib.api.locks.rows import explain_early_release, late_commit_keeper
+from coordlib.api.locks.rows import WorkUnit, ensure_unit, open_writers
 from coordlib.api.owners import Owner, describe_owner
-from coordlib.errors import ForkedError, LockLost, UsageError
+from coordlib.errors import ForkedError, LockLost
 from coordlib.machine.locks import SHARED
 from coordlib.operations.request import OpGen, SessionState
 from coordlib.system.threads import may_wait
@@ -50,10 +51,14 @@ class Hold:
             `release()`, although the hold is then no longer open.
         is_transferable: Whether another thread or task may end the hold, if it is not a block.
         has_outlived_request: True if the thread that called `acquire()` has moved on to another request or task.
+        earlier_error: The exception that the caller of `acquire()` was already handling, if any.
+        companions: The holds of the remaining names, if a multilock is made up of several grants. They end with it.
     """
 
     is_hold: Final = True
     has_outlived_request = False
+    earlier_error: BaseException | None = None
+    companions: Sequence[Hold] = ()
 
     def __init__(
         self,
@@ -100,31 +105,37 @@ class Hold:
         for listener in hold_listeners:
             listener(self)
 
+    def begin_all(self, acquisitions: list[Acquisition]) -> None:
+        """Attach this hold to the first of `acquisitions`, and a companion to each of the others."""
+        first, *others = acquisitions
+        self.companions = [Hold(None, self.owner, other, is_block=False) for other in others]
+        for companion in self.companions:
+            companion.begin(companion.acquisition)
+        self.begin(first)
+
     def release_gen(self, *, wait: bool = True) -> OpGen[bool]:
         """
         End this hold, and release the lock if nothing else uses it. Return False if the hold had already ended.
 
         Raises:
             LockLost: The lock had been lost.
-            UsageError: A database transaction has uncommitted writes under the lock. See `rows`.
             ForkedError: The lock belongs to the parent process.
         """
         acquisition = self.acquisition
         if acquisition.session.state is SessionState.INHERITED:
             raise ForkedError(f"lock {acquisition.name!r} belongs to the parent process: acquire it again in this one")
+        for companion in self.companions:
+            yield from companion.release_gen(wait=wait)
         keeper = current_keeper(acquisition.spec.node)
         if keeper is not None and self.is_open:
             keeper.keep(acquisition)  # inside a transaction, the lock stays held until the transaction has finished
-        request = late_commit_keeper.get()
-        if request is not None and self.is_open:
-            request.keep_until_commit(acquisition)
+        if open_writers(acquisition) and acquisition.holds == [self] and not acquisition.lost:
+            kept.keep(acquisition, ensure_unit() if self in context_holds() else WorkUnit())  # if it was handed over
         was_held = acquisition.state != GrantState.LOST  # read this first, because `drop` may change it to RELEASED
         users_left = acquisition.drop(self)
         if users_left is None:
             return False
-        why_too_early = ""
         if users_left == 0:
-            why_too_early = explain_early_release(acquisition)
             if wait and may_wait():  # the garbage collector may run this on a thread of coordlib, which must not wait
                 was_held_in_cluster = yield from acquisition.release_gen()
                 was_held = was_held and was_held_in_cluster
@@ -136,12 +147,12 @@ class Hold:
                 "process may have held it in the meantime",
                 token=acquisition.token,
             )
-        if why_too_early:
-            raise UsageError(why_too_early, lock=acquisition.name)
         return True
 
     def abandon(self) -> None:
         """End this hold without waiting for the cluster or raising. It is safe to call this more than once."""
+        for companion in self.companions:
+            companion.abandon()
         if self.acquisition.session.state is not SessionState.INHERITED:
             self.acquisition.drop(self)
             self.acquisition.abandon()

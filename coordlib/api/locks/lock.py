@@ -9,6 +9,7 @@ Three kinds of objects take part. The last two are defined in the modules `acqui
   last hold has ended.
 
 Inside a transaction, the release is put off until the transaction has finished. The transaction is the lock's *keeper*.
+The same happens if an ORM's transaction has written under the lock (see `rows`).
 
 Entering a block runs `Lock.__enter__`, `LockBase._acquire_gen` and `Acquisition.acquire_gen`. Leaving it runs
 `Lock.__exit__`, `Hold.release_gen` and `Acquisition.release_gen`. The methods named `..._gen` are generators that yield
@@ -21,17 +22,18 @@ owner could never hand a lock over. So only a caller that has never acquired thr
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Callable
 from typing import Any, Final
 from weakref import WeakSet
 
-from coordlib.api.locks import inspection
+from coordlib.api.locks import inspection, kept
 from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.grants import Grant, cancel_task
 from coordlib.api.locks.holds import Hold, context_holds, current_keeper, hold_references
 from coordlib.api.locks.inspection import Contender, LockInfo
 from coordlib.api.locks.nested_reads import acquire_nested_gen
-from coordlib.api.locks.rows import late_commit_keeper
+from coordlib.api.locks.rows import current_unit
 from coordlib.api.locks.spec import LockSpec
 from coordlib.api.owners import Owner, current_owner, has_finished
 from coordlib.errors import (
@@ -135,8 +137,6 @@ class LockBase:
         if self._spec.on_lost is cancel_task and not is_awaited:
             raise FlavourError("a thread cannot be cancelled: on_lost=cancel_task needs `async with`")
         triggers.LOCK.fire()
-        if request := late_commit_keeper.get():
-            request.check_acquisition(self._spec)
         owner = current_owner()
         attempt = self._new_acquisition(  # this sends nothing yet
             self._spec, timeout, owner, context_holds, blocks_thread=not is_awaited, is_reentrant=self._is_reentrant
@@ -147,12 +147,14 @@ class LockBase:
         is_new_hold = hold is None
         if hold is None:
             hold = Hold(self, owner, attempt, is_block=is_block, is_transferable=not self._is_reentrant)
+        if not is_block:
+            hold.earlier_error = sys.exception()
         self._callers.add(owner)
         if self._holds:
             self._forget_old_holds()
         try:
             self._acquiring[attempt] = None
-            # Get the lock in one of four ways. Each sets `hold.acquisition` to the acquisition that has the lock.
+            # Get the lock in one of five ways. Each sets `hold.acquisition` to the acquisition that has the lock.
             already_held = self._reenter(owner, is_block=is_block) if self._allows_nesting else None
             if already_held is not None:  # the caller is re-entering an rlock
                 hold.begin(already_held)
@@ -160,6 +162,9 @@ class LockBase:
                 pass
             elif (transaction := current_keeper(self._node)) is not None:
                 yield from transaction.acquire_gen(attempt, hold)  # runs `attempt`, unless it already keeps the lock
+            elif current_unit.get() is not None:
+                grants = yield from kept.acquire_gen(attempt)  # does the same for an ORM's transaction
+                hold.begin_all(grants)
             else:
                 yield from attempt.acquire_gen()  # asks the cluster, and waits in the lock's queue
                 hold.begin(attempt)
@@ -184,6 +189,8 @@ class LockBase:
             if is_new_hold:  # a reused hold belongs to a running block, which ends it on exit
                 hold.is_block = False
                 hold.acquisition.drop(hold)
+            for companion in hold.companions:
+                companion.abandon()
             attempt.abandon()
             raise
         finally:
@@ -244,14 +251,19 @@ class LockBase:
         """
         return caller not in self._callers or owner is None or has_finished(owner)
 
-    def _release_gen(self, wait: bool) -> OpGen[None]:
-        """End one hold for `release()`. If another thread ends the preferred hold first, try the next one."""
+    def _release_gen(self, wait: bool, error: BaseException | None) -> OpGen[None]:
+        """
+        End one hold for `release()`. If another thread ends the preferred hold first, try the next one.
+
+        Args:
+            error: The exception that the caller is handling, as in a `finally` clause.
+        """
         for hold in self._releasable_holds(current_owner()):
             try:
                 is_released = yield from hold.release_gen(wait=wait)
-            except BaseException:
-                hold.abandon()
-                raise
+            except BaseException as release_error:
+                self._handle_release_error(hold, release_error, None if error is hold.earlier_error else error)
+                return
             if is_released:
                 return
         if any(hold.is_open for hold in self._holds.copy()):
@@ -264,11 +276,12 @@ class LockBase:
             "Call release() on the same object as acquire(), not on a second object with the same name"
         )
 
-    def _abandon_revoked_hold(self) -> None:
+    def _handle_release_after_close(self, closed: ClusterClosed, error: BaseException | None) -> None:
         """End the hold that `release()` would have ended, because a closed cluster object may have kept the lock."""
-        for hold in self._releasable_holds(current_owner())[:1]:
-            if hold.acquisition.lost:
-                hold.abandon()
+        holds = self._releasable_holds(current_owner())
+        if not holds or not holds[0].acquisition.lost:
+            raise closed
+        self._handle_release_error(holds[0], closed, None if error is holds[0].earlier_error else error)
 
     def _is_owned(self) -> bool:
         """Return True if the caller holds the lock. `threading.Condition` calls this too."""
@@ -368,8 +381,8 @@ class Lock(LockBase):
     `session_ttl` seconds, the lock is lost.
 
     Entering a `with` block raises `LockTimeout` or `LockCancelled` where `acquire` would return None. Leaving it raises
-    `LockLost` if the lock was lost, or the `UsageError` of `release` if writes under it are still uncommitted, unless
-    the block is already raising another exception.
+    `LockLost` if the lock was lost, unless the block is already raising another exception. If a Django or SQLAlchemy
+    transaction has written under the lock, the lock stays held until that transaction ends.
 
     Ctrl-C, an exception from a signal handler and a task's cancellation all release the lock or withdraw the request.
     During an outage, that release can take up to `request_timeout`. As with `threading.Lock`, the lock stays held if a
@@ -456,25 +469,25 @@ class Lock(LockBase):
 
         A thread that has never acquired through this lock object may release for another thread, as with
         `threading.Lock`. It releases the oldest acquisition that is not a `with` block. If the cluster is unreachable,
-        the release is retried in the background.
+        the release is retried in the background. If a Django or SQLAlchemy transaction has written under the lock, the
+        lock stays held until that transaction ends.
 
         Args:
             wait: Whether to return only once other processes can see the release.
 
         Raises:
             NotHolder: The caller does not hold the lock. Nothing was released.
-            LockLost: The lock had already been lost, so another process may have held it in the meantime.
-            UsageError: A Django or SQLAlchemy transaction has written under the lock, and has not committed yet. The
-                lock was released, and that transaction can only roll back.
+            LockLost: The lock had already been lost, so another process may have held it in the meantime. This is only
+                logged if the caller is handling an exception that was raised after `acquire()`.
         """
+        error = sys.exception()
         try:
-            self._node.run(self._release_gen(wait), "locks.release", self.name)
-        except ClusterClosed:
-            self._abandon_revoked_hold()
-            raise
+            self._node.run(self._release_gen(wait, error), "locks.release", self.name)
+        except ClusterClosed as closed:
+            self._handle_release_after_close(closed, error)
 
     def locked(self) -> bool:
-        """Return True if a new acquisition would have to wait."""
+        """Return True if another caller would have to wait for the lock."""
         return self._node.run(inspection.locked_gen(self._spec), "locks.locked", self.name)
 
     def info(self) -> LockInfo:

@@ -6,13 +6,9 @@ holder would read the old rows, and one of the two would overwrite the other. Fo
 write under a lock after a *stale read* there, which is one from a snapshot that is older than the lock. Nor can any
 other transaction, until there has been a fresh read, because the application may still have the stale values.
 
-The adapters in `coordlib.integrations.lock_rule` keep a `WatchedTransaction` for each transaction of an ORM, report its
-statements, and call `check_commit`. `Hold.release_gen` calls `explain_early_release`. Databases that take part in one
-of coordlib's transactions are not watched, because that transaction keeps its locks itself.
-
-Keeping the lock until the commit instead would stall a server whose threads all wait for that lock, because the holder
-needs one of them in order to commit. That would show only under load, whereas a refusal shows at the first request.
-The exception is a lock that outlasts a web response. See `coordlib.integrations.lock_rule.fastapi`.
+The adapters in `coordlib.integrations.lock_rule` keep a `WatchedTransaction` for each transaction of an ORM, and report
+its statements and its commit. If the application releases the lock first, `kept` holds it until the transaction ends.
+Databases that take part in one of coordlib's transactions are not watched, because that keeps its locks itself.
 
 The guide to locks lists the main limits of the rule. These are the finer points:
 
@@ -21,9 +17,7 @@ The guide to locks lists the main limits of the rule. These are the finer points
 * PostgreSQL also has a snapshot at SERIALIZABLE, and any query takes it. If a transaction began before the lock and
   reads under it, we ask the server for its isolation level, in one round trip. A transaction that was open before its
   ORM was patched is assumed to have a snapshot.
-* A session that has joined a connection's transaction looks like a test. If that transaction commits after the release,
-  the commit raises the error.
-* Under pytest, an application with `dependency_overrides` does not keep a lock for a commit after its dependencies.
+* Under pytest, an application with `dependency_overrides` keeps no lock beyond the request, as it may never commit.
 """
 
 from __future__ import annotations
@@ -33,12 +27,11 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, MutableMapping, Sequence
 from contextvars import ContextVar
-from typing import Any, Final, Protocol
+from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet
 
 from coordlib.api.locks.acquisition import Acquisition, moments
 from coordlib.api.locks.grants import GrantState
-from coordlib.api.locks.spec import LockSpec
 from coordlib.api.owners import Owner, current_owner, has_finished
 from coordlib.errors import UsageError
 from coordlib.sql.lexer import Dialect
@@ -52,20 +45,21 @@ from coordlib.sql.snapshots import (
 )
 from coordlib.sql.statements import Impact, describe, read_savepoint
 from coordlib.sql.vocabulary import QUERY_STARTS, ROW_CHANGES
+from coordlib.system.fork import PerProcess
 
 __all__ = [
     "UNSEEN",
-    "LateCommitKeeper",
     "Snapshot",
     "WatchedStatements",
     "WatchedTransaction",
-    "explain_early_release",
-    "forget_writers",
-    "late_commit_keeper",
+    "WorkUnit",
+    "current_unit",
+    "ensure_unit",
+    "mutex",
     "open_writers",
-    "request_moment",
     "snapshot_after",
     "stale_reads",
+    "writers_that_need",
 ]
 
 QUOTED_LENGTH_MAX: Final = 160
@@ -82,21 +76,33 @@ _writers: Final[WeakKeyDictionary[Acquisition, WeakSet[WatchedTransaction]]] = W
 stale_reads: Final[WeakKeyDictionary[Acquisition, str]] = WeakKeyDictionary()
 """The locks whose latest read was stale, each with the error message for a write."""
 
-request_moment: Final = ContextVar("coordlib_request_moment", default=-1)
-"""When the current web request began, from `moments`, if that is known."""
+mutex: Final = PerProcess(threading.RLock)
+"""Orders the giving up of a kept lock with the events that forbid it. It is never held while waiting."""
 
 
-class LateCommitKeeper(Protocol):
-    """A web request that has responded, and so keeps its locks until their writes have been committed."""
+class WorkUnit:
+    """
+    The work in which a lock can be kept and entered again: a web request, or else a `contextvars` context.
 
-    def keep_until_commit(self, lock: Acquisition) -> None:
-        """Keep a lock that is about to be released, if it has uncommitted writes."""
+    Attributes:
+        moment: When the request began, from `moments`, or -1 if that is not known.
+        is_responding: True from the start of the response until the end of the request.
+        writers: The transactions for which it has kept locks.
+    """
 
-    def check_acquisition(self, spec: LockSpec) -> None:
-        """Raise `UsageError` if waiting for a lock could deadlock with those that are being kept."""
+    def __init__(self, moment: int = -1) -> None:
+        self.moment = moment
+        self.is_responding = False
+        self.writers: WeakSet[WatchedTransaction] = WeakSet()
 
 
-late_commit_keeper: Final = ContextVar[LateCommitKeeper | None]("coordlib_late_commits", default=None)
+current_unit: Final = ContextVar[WorkUnit | None]("coordlib_unit", default=None)
+
+
+def ensure_unit() -> WorkUnit:
+    unit = current_unit.get() or WorkUnit()
+    current_unit.set(unit)
+    return unit
 
 
 def snapshot_after(snapshot: Snapshot | None, text: str, dialect: Dialect) -> Snapshot | None:
@@ -111,28 +117,19 @@ def snapshot_after(snapshot: Snapshot | None, text: str, dialect: Dialect) -> Sn
     return snapshot
 
 
-def explain_early_release(acquisition: Acquisition) -> str:
-    """
-    Stop the transactions that have uncommitted writes under a lock from committing, because it is being released.
-
-    Return the error message, or "" if there are none.
-    """
-    writers = _writers.pop(acquisition, None)
-    if writers is None:
-        return ""
-    problems = [writer.note_release(acquisition) for writer in list(writers)]
-    return next(filter(None, problems), "")
-
-
-def open_writers(acquisition: Acquisition) -> list[WatchedTransaction]:
+def open_writers(lock: Acquisition) -> list[WatchedTransaction]:
     """Return the transactions that have written under a lock and have not ended. Any thread may call this."""
-    return [writer for writer in list(_writers.get(acquisition, ())) if writer.may_commit(acquisition)]
+    return [writer for writer in list(_writers.get(lock, ())) if writer.may_commit(lock)]
 
 
-def forget_writers(acquisition: Acquisition) -> None:
-    """Exempt what has been written under a lock so far."""
-    for writer in list(_writers.pop(acquisition, ())):
-        writer.forget(acquisition)
+def writers_that_need(lock: Acquisition) -> list[WatchedTransaction]:
+    """Return the transactions for which a lock that is being released must be kept, and exempt the others."""
+    writers = open_writers(lock)
+    sessions = {writer.session for writer in writers if writer.needs(lock)}
+    for writer in writers:
+        if writer.session not in sessions:
+            writer.forget(lock)
+    return open_writers(lock)
 
 
 class WatchedTransaction(ABC):
@@ -140,82 +137,82 @@ class WatchedTransaction(ABC):
     The locks under which one transaction of an ORM has written.
 
     Attributes:
+        session: A number that is equal for the transactions that belong together, such as those of one ORM session.
         refusal: The reason why it can never commit, or "".
+        written_moment: When it last wrote, from `moments`.
+        kept: The locks that have been kept for it.
     """
 
     refusal = ""
-    _example = ""  # the text of one of the writes
+    written_moment = 0
+    is_committing = False
 
-    def __init__(self) -> None:
+    def __init__(self, session: int) -> None:
+        self.session = session
+        self.kept: set[Acquisition] = set()
         self._written: dict[Acquisition, Owner] = {}  # with the thread or task that wrote first
-
-    @abstractmethod
-    def would_commit(self, lock: Acquisition) -> bool:
-        """Return False if the application has already committed or discarded what it wrote under `lock`."""
 
     @abstractmethod
     def describe(self) -> str:
         """Name the transaction, in words that can follow "before"."""
-
-    @abstractmethod
-    def quote(self, text: str) -> str:
-        """Describe a write or a read."""
-
-    @abstractmethod
-    def remedy(self, name: str) -> str:
-        """Show how to use the lock `name` correctly."""
 
     @property
     def has_writes(self) -> bool:
         return bool(self._written)
 
     def may_commit(self, lock: Acquisition) -> bool:
-        """Like `would_commit`, but safe while another thread uses the transaction. It may err towards True."""
-        return lock in self._written and self.would_commit(lock)
+        """Return False if its writes under `lock` have been committed or discarded. Any thread may call this."""
+        return lock in self._written
 
-    def note_write(self, locks: Sequence[Acquisition], text: str) -> None:
-        """Record a write under `locks`. An error message will `quote` the `text`."""
+    def needs(self, lock: Acquisition) -> bool:
+        """Return True if `lock`, which the application is releasing, must stay held until this transaction ends."""
+        writer = self._written.get(lock)
+        return writer is not None and not _runs_in_background(writer, lock)
+
+    def note_write(self, locks: Sequence[Acquisition]) -> None:
+        """Record a write under `locks`, or raise `UsageError` if another session has uncommitted writes under one."""
+        self.written_moment = next(moments)
         for lock in locks:
-            if lock not in self._written:
-                self._written[lock] = current_owner()
-                self._example = text
-                _writers.setdefault(lock, WeakSet()).add(self)
+            if lock in self._written:
+                continue
+            sessions = {writer.session for writer in open_writers(lock) if lock in writer.kept}
+            if sessions and self.session not in sessions:
+                self.refusal = (
+                    f"{self.describe()} cannot write under lock {lock.name!r}, because another session has not "
+                    "committed what it wrote in an earlier block of that lock. Commit that session first"
+                )
+                raise UsageError(self.refusal)
+            self._written[lock] = current_owner()
+            _writers.setdefault(lock, WeakSet()).add(self)
 
     def forget(self, lock: Acquisition) -> None:
         self._written.pop(lock, None)
 
-    def note_release(self, lock: Acquisition) -> str:
-        """Return an error message if `lock` is being released too early. The transaction can then never commit."""
-        writer = self._written.get(lock)
-        if writer is None:
-            return ""
-        if _runs_in_background(writer, lock):
-            self.forget(lock)
-            return ""
-        if not self.would_commit(lock):
-            return ""
-        problem = self._describe_early_release(lock)
-        self.refusal = self.refusal or problem
-        return problem
+    def forget_all(self) -> None:
+        self._written = {}
 
     def check_commit(self) -> None:
         """Raise `UsageError` or `StaleGrant` if the transaction must not commit. The caller then rolls it back."""
         if self.refusal:
             raise UsageError(self.refusal)
         for lock in self._written.copy():
-            if lock.state == GrantState.RELEASED:  # by one of coordlib's transactions, or after an interrupt
-                raise UsageError(self._describe_early_release(lock))
+            if lock.state == GrantState.RELEASED:
+                raise UsageError(self._describe_early_release(lock), lock=lock.name)
             lock.ensure_held()
 
     def check_flush(self, lock: Acquisition) -> None:  # noqa: B027
         """Raise `UsageError` if there are unflushed changes under `lock`, and flushing them would be refused."""
 
     def _describe_early_release(self, lock: Acquisition) -> str:
+        advice = "Commit inside the lock's block"  # after an interrupt, or in a session that looked like a test's
+        if lock in self.kept:
+            advice = (
+                "Another caller was waiting, and the transaction had written nothing for transaction_timeout. Commit "
+                "sooner, take locks in a fixed order and before any row locks, or raise that setting"
+            )
         return (
-            f"lock {lock.name!r} was released before {self.describe()} had committed the changes made under it, such "
-            f"as {self.quote(self._example)}. The next holder could overwrite them, so that transaction can "
-            f"only roll back. {self.remedy(lock.name)}. Or use cluster.transaction() with a registered database, which "
-            "keeps its locks until it has committed. If this lock protects no rows, create it with protects_rows=False"
+            f"lock {lock.name!r} was released before {self.describe()} had committed the changes made under it, so "
+            f"that transaction can only roll back. {advice}. If the lock protects no rows, pass protects_rows=False"
         )
 
 
@@ -241,14 +238,17 @@ class WatchedStatements(WatchedTransaction):
 
     Attributes:
         shared_reads: Where it learns of the stale reads of other transactions, and reports its own.
+        is_ending: True if the running statement is a COMMIT or ROLLBACK, which the ORM does not notice.
     """
 
     shared_reads: MutableMapping[Acquisition, str] = stale_reads
     _isolation: object = None  # asked of the server, and only if it matters
     _first_write_under: Sequence[Acquisition] = ()  # the locks whose only write is the running statement
+    _is_writing = False  # whether the running statement is a write
+    is_ending = False
 
-    def __init__(self, dialect: Dialect, snapshot: Snapshot | None) -> None:
-        super().__init__()
+    def __init__(self, session: int, dialect: Dialect, snapshot: Snapshot | None) -> None:
+        super().__init__(session)
         self._dialect = dialect
         self._snapshot = snapshot
         self._read_under: dict[Acquisition, str] = {}  # with the error message for a write, after a stale read
@@ -262,25 +262,32 @@ class WatchedStatements(WatchedTransaction):
 
     def ignore_snapshot_before_request(self) -> None:
         """Treat the transaction as if it had begun with the current request, as it would outside a test."""
-        if self._snapshot is not None and self._snapshot[0] < request_moment.get():
+        unit = current_unit.get()
+        if self._snapshot is not None and unit is not None and self._snapshot[0] < unit.moment:
             self._snapshot = None
 
-    def is_ended_by(self, text: str, word: str) -> bool:
-        """Return True for a COMMIT or ROLLBACK, which the ORM does not notice. This may raise like `check_commit`."""
-        if word in ("commit", "end"):
+    def begin_commit(self, execute: Callable[[str], object]) -> None:
+        """Raise like `check_commit`, or else keep the locks from being given up while the commit runs."""
+        if self._dialect is Dialect.POSTGRESQL and not all(lock.holds for lock in self._written):
+            # A deferred constraint can wait for a row that one of the lock's waiters has locked. That deadlock could
+            # not be broken during the COMMIT, so check the constraints first.
+            execute("SET CONSTRAINTS ALL IMMEDIATE")
+        with mutex.get():
             self.check_commit()
-        return ends_transaction(text, word, self._dialect)
+            self.is_committing = True
 
-    def note_statement(
-        self, text: str, word: str, locks: Sequence[Acquisition], ask: Callable[[str], Sequence[object]]
-    ) -> None:
+    def note_statement(self, text: str, locks: Sequence[Acquisition], ask: Callable[[str], Sequence[object]]) -> None:
         """
-        Record a statement that is about to run under `locks`, or raise `UsageError` if it must not run.
+        Record a statement that is about to run under `locks`, or raise like `check_commit` if it must not run.
 
         Args:
-            word: The `first_word` of the text.
-            ask: Runs a query in this transaction, and returns its row.
+            ask: Runs a statement in this transaction, and returns its row.
         """
+        word = first_word(text)
+        if word in ("commit", "end"):
+            self.begin_commit(ask)
+        self.is_ending = ends_transaction(text, word, self._dialect)
+        self._is_writing = False
         self._first_write_under = ()
         if self._snapshot is None:
             self._snapshot = snapshot_after(None, text, self._dialect)
@@ -288,9 +295,9 @@ class WatchedStatements(WatchedTransaction):
             if self._written or self._savepoints:
                 self._note_savepoint(text)
             return
-        if not locks:
+        if not locks and not self._written:
             return
-        if locks[-1] not in self._read_under:  # a transaction that never ends must not collect every lock
+        if locks and locks[-1] not in self._read_under:  # a transaction that never ends must not collect every lock
             self._read_under = {lock: problem for lock, problem in self._read_under.items() if lock.holds}
         for lock in locks:
             self._read_under.setdefault(lock, "")
@@ -304,27 +311,26 @@ class WatchedStatements(WatchedTransaction):
         if word in ROW_CHANGES or self._is_write(text):
             self.refuse_stale_write(locks)
             self._first_write_under = [lock for lock in locks if lock not in self._written]
-            self.note_write(locks, text)
+            self.note_write(locks)
+            self._is_writing = True
 
     @property
     def awaits_result(self) -> bool:
-        """True if it matters whether the statement that has just been recorded really writes."""
-        return bool(self._first_write_under)
+        """True if the adapter must report the outcome of the statement that has just been recorded."""
+        return self._is_writing or self.is_ending
 
     def note_result(self, text: str, cursor: Any, ask: Callable[[str], Sequence[object]]) -> None:
         """Exempt the statement that has just run on the driver's `cursor`, if it has changed nothing after all."""
         is_postgresql = self._dialect is Dialect.POSTGRESQL
-        if _is_single_change(text):
-            # With RETURNING, SQLite counts the rows only as they are fetched.
-            is_counted = is_postgresql or cursor.description is None
-            has_written = cursor.rowcount != 0 or not is_counted
-        elif "nextval" in text.lower():
-            has_written = True  # the server would say so only now and then, and a test would miss the refusal
-        elif is_postgresql and Impact.WRITES not in describe(text, self._dialect).impact:
-            (number,) = ask("SELECT pg_current_xact_id_if_assigned()")
+        # With RETURNING, SQLite counts the rows only as they are fetched.
+        is_counted = _is_single_change(text) and (is_postgresql or cursor.description is None)
+        if not self._first_write_under or (is_counted and cursor.rowcount != 0):
+            has_written = True
+        elif is_postgresql and (is_counted or Impact.WRITES not in describe(text, self._dialect).impact):
+            (number,) = ask("SELECT pg_current_xact_id_if_assigned()")  # a trigger or a rule may have written
             has_written = number is not None
         else:
-            has_written = True
+            has_written = not is_counted
         self.settle(has_written=has_written)
 
     def note_failure(self, text: str) -> None:
@@ -333,6 +339,7 @@ class WatchedStatements(WatchedTransaction):
 
     def settle(self, *, has_written: bool) -> None:
         """Record whether the latest statement has really written."""
+        self.written_moment = next(moments)  # again, because the statement may have been slow
         if not has_written:
             for lock in self._first_write_under:
                 self.forget(lock)
@@ -368,7 +375,7 @@ class WatchedStatements(WatchedTransaction):
                 raise UsageError(problem)
 
     def _describe_stale_read(self, lock: Acquisition, snapshot: Snapshot) -> str:
-        statement = "an earlier statement" if snapshot is UNSEEN else self.quote(snapshot[1])
+        statement = "an earlier statement" if snapshot is UNSEEN else self._quote(snapshot[1])
         return (
             f"{self.describe()} has read under lock {lock.name!r} from a snapshot that {statement} took before the "
             "lock was acquired. It may have missed the previous holder's changes, so this write is refused, and its "
@@ -377,7 +384,7 @@ class WatchedStatements(WatchedTransaction):
             "with protects_rows=False"
         )
 
-    def quote(self, text: str) -> str:
+    def _quote(self, text: str) -> str:
         """Shorten a statement for an error message, and leave out its literals, which may be secrets."""
         quotes = "['$]" if self._dialect is Dialect.POSTGRESQL else "['\"]"
         text, *rest = re.split(quotes, text, maxsplit=1)

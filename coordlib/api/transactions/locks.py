@@ -26,6 +26,7 @@ from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.deadlocks import explain_endless_wait
 from coordlib.api.locks.holds import Hold, context_holds, current_keeper
 from coordlib.api.locks.inspection import explain_gen
+from coordlib.api.locks.kept import release_all_gen
 from coordlib.api.locks.spec import LockSpec
 from coordlib.api.recipes.elections import LOCK_PREFIX
 from coordlib.api.routing import index_of, root_of
@@ -33,7 +34,7 @@ from coordlib.api.transactions.iterators import IteratorArguments
 from coordlib.errors import CoordError, LockTimeout, TransactionAborted, TransactionConflict, UsageError
 from coordlib.machine.locks import SHARED
 from coordlib.machine.transactions import Transactions
-from coordlib.operations.request import OpGen, Pause, SessionState, Success, Together
+from coordlib.operations.request import OpGen, Pause, SessionState
 from coordlib.txn.aborts import TransactionFault
 from coordlib.txn.branches import RowLock
 from coordlib.txn.commit import GRACE_MS
@@ -125,6 +126,7 @@ class TransactionLocks:
     """
 
     is_hold: Final = False
+    is_block: Final = False  # `close()` waits for the transaction itself
 
     def __init__(self, node: Node, work: Work, history: LockHistory | None = None) -> None:
         self.is_open = True
@@ -186,7 +188,7 @@ class TransactionLocks:
 
         * `TransactionConflict` if the wait may be a deadlock, or if a database has already taken its snapshot.
         * `TransactionAborted` if the transaction times out.
-        * `UsageError` if the transaction has one of the names in another mode, or as part of another multilock.
+        * `UsageError` if the transaction has one of the names in a weaker mode, or only some names of a multilock.
         """
         scope = current_scope(self._node)
         assert scope is not None  # `applies_to` was true
@@ -201,16 +203,18 @@ class TransactionLocks:
             self._spent_timeouts.remove(keys_and_timeout)
             acquisition.limit_wait(0)  # its timeout was used up at the start of this run
         try:
-            granted = yield from self._wait_for_other_tasks_gen(acquisition)
-            if granted is None:
+            grants = yield from self._wait_for_other_tasks_gen(acquisition)
+            if not grants:
                 granted = yield from self._request_and_retain_gen(acquisition)
-            if granted is acquisition:
-                self._history.remember(template)
-            else:
-                granted.reuse_for(acquisition)
-            self._taken_in_advance.discard(granted)
+                grants = [granted]
+            for granted in grants:
+                if granted is acquisition:
+                    self._history.remember(template)
+                else:
+                    granted.reuse_for(acquisition)
+                self._taken_in_advance.discard(granted)
             scope.buffer.note_lock_acquired()  # values that were read before now are checked again if they are reread
-            hold.begin(granted)
+            hold.begin_all(grants)
         except TransactionConflict:
             self._history.remember(template)
             raise
@@ -243,10 +247,12 @@ class TransactionLocks:
 
     def _resolve_name_clashes(self, spec: LockSpec) -> None:
         """
-        Refuse a lock that shares a name with a different lock of this transaction.
+        Refuse a lock that shares a name with a different lock of this transaction, unless it is covered.
 
         If that other lock was only taken in advance, release it instead.
         """
+        if self._covering(spec):
+            return
         for other in self._retained.copy():
             is_same_lock = other.spec.keys == spec.keys and other.spec.permits == spec.permits
             if is_same_lock or not _share_a_name(other.spec, spec):
@@ -258,12 +264,22 @@ class TransactionLocks:
                 )
             self._stop_retaining(other)  # this run needs other locks than the previous one
 
-    def _wait_for_other_tasks_gen(self, acquisition: Acquisition) -> OpGen[Acquisition | None]:
+    def _covering(self, spec: LockSpec) -> list[Acquisition]:
+        """Return the exclusive locks that this run has asked for, if together they have all the names of `spec`."""
+        overlapping = [
+            other
+            for other in self._retained.copy()
+            if other.spec.permits == 1 and other not in self._taken_in_advance and _share_a_name(other.spec, spec)
+        ]
+        keys = {key for other in overlapping for key in other.spec.keys}
+        return overlapping if keys.issuperset(spec.keys) else []
+
+    def _wait_for_other_tasks_gen(self, acquisition: Acquisition) -> OpGen[list[Acquisition]]:
         """
         Wait until no other task of this transaction is using or requesting the lock.
 
-        The tasks cannot queue in the cluster, because a release inside a transaction is not sent to it. Return an
-        acquisition that can be reused, or None if the lock has to be requested from the cluster. In both cases, the
+        The tasks cannot queue in the cluster, because a release inside a transaction is not sent to it. Return the
+        acquisitions to reuse, or an empty list if the lock has to be requested from the cluster. In both cases, the
         lock's keys stay reserved in `_reserved_keys` until the caller calls `_unreserve_keys`.
         """
         spec = acquisition.spec
@@ -272,12 +288,15 @@ class TransactionLocks:
             is_our_turn = all(self._reserved_keys.setdefault(key, acquisition) is acquisition for key in spec.keys)
             if is_our_turn:
                 self._resolve_name_clashes(spec)  # check again: another task may have added a lock during the wait
+                covering = self._covering(spec)
+                if covering and all(_may_reuse(grant, acquisition) for grant in covering):
+                    return covering
                 grants = self._grants_of(spec)
                 for grant in grants:
                     if _may_reuse(grant, acquisition):
-                        return grant
-                if len(grants) < spec.permits:  # 1 for an exclusive lock, or the size of a semaphore
-                    return None  # the transaction does not use up all permits itself
+                        return [grant]
+                if not covering and len(grants) < spec.permits:  # 1 for an exclusive lock, or the size of a semaphore
+                    return []  # the transaction does not use up all permits itself
             self._unreserve_keys(acquisition)
             self._check_may_keep_waiting(acquisition)
             yield Pause(POLL_SECONDS)
@@ -499,7 +518,7 @@ class TransactionLocks:
             if remaining_users == 0 and root_of(acquisition.spec.node) is self._node:
                 unused.append(acquisition)
         if unused:
-            yield from _release_all_gen(unused)
+            yield from release_all_gen(unused, GRACE_MS)
         self.abandon()
 
     def abandon(self) -> None:
@@ -545,17 +564,6 @@ def _row_locks_of(acquisition: Acquisition) -> dict[RowLock, None]:
     except CoordError:
         return {}  # its cluster object was closed, which the commit will report
     return {RowLock(cluster, key, acquisition.token, spec.permits == SHARED): None for key in spec.keys}
-
-
-def _release_all_gen(acquisitions: list[Acquisition]) -> OpGen[None]:
-    """Release unused acquisitions in parallel, each on its own shard. The caller must `abandon` them afterwards."""
-    requests = [acquisition.release_request(GRACE_MS) for acquisition in acquisitions]
-    for acquisition, request in zip(acquisitions, requests, strict=True):
-        request.to = index_of(acquisition.spec.node)
-    results = yield Together(requests)
-    for acquisition, result in zip(acquisitions, results, strict=True):
-        if isinstance(result, Success):
-            acquisition.confirm_release()
 
 
 def _share_a_name(one: LockSpec, other: LockSpec) -> bool:

@@ -2,9 +2,9 @@
 Reporting what an ORM does to `coordlib.api.locks.rows`, which explains the rule that locks protect rows.
 
 * `django` watches Django's connections. `connections` and `sessions` watch SQLAlchemy's, and `refreshing` makes its
-  queries return what the database has.
+  queries return what the database has, without losing a change inside its `containers`.
 * `requests` notices when a thread begins another request or task.
-* `fastapi` makes the lock of a FastAPI dependency cover its view.
+* `fastapi` makes the locks of a Starlette or FastAPI request follow it across threads, and outlast its response.
 
 The functions below are called as soon as a cluster object is created or started, because a transaction can take its
 snapshot before the process takes its first lock. They are called again at each lock, in case the ORM was imported
@@ -61,7 +61,7 @@ def _warn_if_unsupported(orm: str) -> None:
     if not _is_supported(orm):
         logging.getLogger("coordlib").warning(
             "locks do not protect the rows that %s %s changes, because coordlib supports only versions from %s to "
-            "before %s. Commit before you release a lock: nothing checks that",
+            "before %s. Commit before you release a lock: it is not kept for you",
             orm,
             _version_of(orm),
             *BOUNDS[orm],

@@ -1,44 +1,48 @@
 """
 Watching the statements and the commits of SQLAlchemy's connections. This does not need `sqlalchemy.orm`.
 
-The events of the dialect report the statements. Listening for `begin` or `commit` would slow down every query, so those
-two are patches.
+The events of the dialect report the statements. Listening for `begin` or `commit` would slow down every query, so the
+beginning and the end of a transaction are patches.
 
 A test may *join* its sessions to a transaction that it began on a connection, and that it will roll back. A joined
-session's transaction then stands for the real one, so that the test is refused whatever would be refused in production.
-The real one is checked only if it does commit.
+session's transaction then stands for the real one, so that locks behave as they would in production. The real one keeps
+no locks, and is checked only if it does commit.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final
-from weakref import WeakKeyDictionary, ref
+from weakref import WeakKeyDictionary
 
+from coordlib.api.locks import kept
 from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.holds import row_locks
-from coordlib.api.locks.rows import UNSEEN, Snapshot, WatchedStatements, snapshot_after
+from coordlib.api.locks.rows import UNSEEN, Snapshot, WatchedStatements, WatchedTransaction, snapshot_after
 from coordlib.databases.sqlalchemy.catalogue import SQLALCHEMY
 from coordlib.errors import CoordError, UsageError
 from coordlib.patches import Function, PatchSet, PrivateName, When
 from coordlib.sql.lexer import Dialect
-from coordlib.sql.snapshots import first_word
 
 # isort: split
 from sqlalchemy import event
 from sqlalchemy.engine import Connection, Engine, ExceptionContext, RootTransaction
+from sqlalchemy.util import await_only
 
 __all__ = [
     "PATCHES",
+    "SESSION",
     "check_commit",
     "check_write",
+    "end",
     "ignored_locks",
     "install",
-    "name_database",
-    "remedy_for",
+    "is_awaited",
+    "note_flush",
     "restart_joined",
     "takes_part",
 ]
@@ -57,6 +61,9 @@ IS_AUTOCOMMIT: Final = PrivateName(
 # it has its snapshot or None.
 _WATCHED: Final = "coordlib_transaction"
 
+SESSION: Final = "coordlib_session"
+"""The attribute of a `Connection` that has the `id` of the session that has opened it, if any."""
+
 ignored_locks: Final = ContextVar[Sequence[Acquisition]]("coordlib_ignored_locks", default=())
 """The locks that the caller's statements have nothing to do with, although it holds them."""
 
@@ -70,31 +77,29 @@ class _Transaction(WatchedStatements):
     """
 
     joined: _Transaction | None = None
-    is_replaced = False
 
-    def __init__(self, connection: Connection, root: RootTransaction, snapshot: Snapshot | None) -> None:
-        super().__init__(Dialect.named(connection.dialect.name), snapshot)
-        self.root = ref(root)
+    def __init__(self, connection: Connection, snapshot: Snapshot | None) -> None:
+        super().__init__(getattr(connection, SESSION, id(connection)), Dialect.named(connection.dialect.name), snapshot)
         self._engine = connection.engine
 
-    def would_commit(self, lock: Acquisition) -> bool:
-        root = self.root()
-        return root is not None and root.is_valid and self.joined is None and not self.is_replaced
+    def may_commit(self, lock: Acquisition) -> bool:
+        return self.joined is None and super().may_commit(lock)
 
     def describe(self) -> str:
-        return f"the SQLAlchemy session or connection for {name_database(self._engine)}"
-
-    def remedy(self, name: str) -> str:
-        return remedy_for(name)
-
-
-def name_database(engine: Engine) -> str:
-    """Name the database of an engine, without the rest of its URL, which may have secrets."""
-    return f"{engine.name} database {engine.url.database!r}" if engine.url.database else f"a {engine.name} database"
+        engine = self._engine  # the rest of its URL may have secrets
+        name = f"{engine.name} database {engine.url.database!r}" if engine.url.database else f"a {engine.name} database"
+        return f"the SQLAlchemy session or connection for {name}"
 
 
-def remedy_for(name: str) -> str:
-    return f"Commit inside the block: `with cluster.lock({name!r}): ...; session.commit()`"
+def is_awaited() -> bool:
+    """Return True if the caller is a part of an awaited method of an `AsyncSession` or an `AsyncConnection`."""
+    greenlet = sys.modules.get("greenlet")
+    return greenlet is not None and type(greenlet.getcurrent()).__module__.startswith("sqlalchemy.")
+
+
+def end(transaction: WatchedTransaction) -> None:
+    """Release the locks that were kept for a transaction, without blocking the event loop of an `AsyncSession`."""
+    kept.end(transaction, (lambda node, operation: await_only(node.arun(operation))) if is_awaited() else None)
 
 
 def install() -> None:
@@ -106,13 +111,12 @@ def install() -> None:
 
 
 def _current_transaction(connection: Connection) -> _Transaction | None:
-    root = connection.get_transaction()
-    if root is None:
+    if connection.get_transaction() is None:
         return None
     state = getattr(connection, _WATCHED, UNSEEN)
     if type(state) is _Transaction:
         return state
-    transaction = _Transaction(connection, root, state)
+    transaction = _Transaction(connection, state)
     setattr(connection, _WATCHED, transaction)
     return transaction
 
@@ -120,14 +124,13 @@ def _current_transaction(connection: Connection) -> _Transaction | None:
 def restart_joined(connection: Connection, *, is_end: bool) -> None:
     """Record that a joined session has begun or ended its transaction."""
     real = _current_transaction(connection)
-    root = connection.get_transaction()
-    if real is None or root is None:
+    if real is None:
         return
     if real.joined is not None:
         if real.joined.has_writes and not is_end:  # they belong to another joined session, which is still open
             return
-        real.joined.is_replaced = True
-    real.joined = _Transaction(connection, root, None)
+        end(real.joined)
+    real.joined = _Transaction(connection, None)
     real.shared_reads = WeakKeyDictionary()  # a test's snapshot must not count against the application
 
 
@@ -137,6 +140,15 @@ def check_commit(connection: Connection, *, is_joined: bool) -> None:
     if type(real) is _Transaction:
         transaction = real.joined if is_joined else real
         (transaction or real).check_commit()
+
+
+def note_flush(connection: Connection, locks: list[Acquisition]) -> None:
+    """Record that a session has flushed changes that it made under `locks`, whose blocks have ended."""
+    real = _current_transaction(connection)
+    if real is not None and _commits_later(connection):
+        for transaction in filter(None, (real, real.joined)):
+            transaction.note_write(locks)
+        (real.joined or real).kept.update(locks)
 
 
 def check_write(connection: Connection, lock: Acquisition) -> None:
@@ -157,22 +169,17 @@ def _note_statement(cursor: Any, sql: str, parameters: object, context: Any) -> 
     real = _current_transaction(connection)
     if real is None:
         return
-    word = first_word(sql)
-    if real.is_ended_by(sql, word):
-        real.is_replaced = True
-        setattr(connection, _WATCHED, None)
-        return
     locks = [lock for lock in row_locks(real.used_locks) if lock not in ignored_locks.get()]
     if locks and not _commits_later(connection):
         locks = []
     ask = partial(_ask, connection)
     if real.joined is None:
-        real.note_statement(sql, word, locks, ask)
+        real.note_statement(sql, locks, ask)
     else:
         real.joined.ignore_snapshot_before_request()
-        real.joined.note_statement(sql, word, locks, ask)
+        real.joined.note_statement(sql, locks, ask)
         with suppress(UsageError):  # it is raised again if the real transaction commits
-            real.note_statement(sql, word, locks, ask)
+            real.note_statement(sql, locks, ask)
     # A listener on the engine would slow down every query.
     if _awaiting_result(connection) and not event.contains(connection, "after_cursor_execute", _note_result):
         event.listen(connection, "after_cursor_execute", _note_result)
@@ -192,6 +199,8 @@ def _note_result(connection: Connection, cursor: Any, sql: str, _: object, conte
             transaction.settle(has_written=True)
         else:
             transaction.note_result(sql, cursor, partial(_ask, connection))
+        if transaction.is_ending:
+            _note_end(connection)
 
 
 def _note_error(error: ExceptionContext) -> None:
@@ -200,12 +209,21 @@ def _note_error(error: ExceptionContext) -> None:
             transaction.settle(has_written=True)
         else:
             transaction.note_failure(error.statement or "")
+        if transaction.is_ending and error.connection is not None:
+            _note_end(error.connection)
+
+
+def _note_end(connection: Connection) -> None:
+    real = getattr(connection, _WATCHED, None)
+    setattr(connection, _WATCHED, None)
+    if type(real) is _Transaction:
+        end(real.joined or real)
 
 
 def _ask(connection: Connection, query: str) -> Sequence[object]:
     with closing(connection.connection.cursor()) as cursor:  # the statement's own may be a server-side cursor
         cursor.execute(query)
-        row: Sequence[object] = cursor.fetchall()[0]
+        row: Sequence[object] = cursor.fetchall()[0] if cursor.description else ()
         return row
 
 
@@ -242,17 +260,35 @@ def _wrap_begin(begin: Function) -> Function:
     return watched
 
 
-@_on_transaction("RootTransaction.commit", reason="Refuses the commit if a lock was released or lost.")
+@_on_transaction("RootTransaction.commit", reason="Refuses the commit if a lock was lost, and releases kept locks.")
 def _wrap_commit(commit: Function) -> Function:
     def checked(root: RootTransaction, /, *arguments: Any, **options: Any) -> None:
-        if root.is_active:
+        real = getattr(root.connection, _WATCHED, None)
+        if root.is_active and type(real) is _Transaction:
             try:
-                check_commit(root.connection, is_joined=False)
+                real.begin_commit(root.connection.exec_driver_sql)
             except CoordError:
                 # As after any failed commit, the application or its `with` block still has to end the transaction.
                 with suppress(Exception):
                     root.connection.dialect.do_rollback(root.connection.connection)
                 raise
-        commit(root, *arguments, **options)
+        commit_and_release(root, *arguments, **options)
 
+    commit_and_release = _wrap_end(commit)
     return checked
+
+
+@_on_transaction("RootTransaction.rollback", reason="Releases the locks that were kept for the transaction.")
+def _wrap_end(finish: Function) -> Function:
+    def watched(root: RootTransaction, /, *arguments: Any, **options: Any) -> None:
+        was_active = root.is_active
+        try:
+            finish(root, *arguments, **options)
+        finally:
+            if was_active:
+                _note_end(root.connection)
+
+    return watched
+
+
+_on_transaction("RootTransaction.close", reason="Does the same.")(_wrap_end)

@@ -4,17 +4,19 @@ Watching the statements and the commits of Django's connections.
 Django has no hook before a commit or after a rollback, and `execute_wrapper()` cannot reach the connections that other
 threads have already opened. So this module wraps public methods.
 
-`TestCase` never commits. There, the application's outermost `atomic()` block stands for the transaction, so that a test
-is refused whatever would be refused in production.
+`TestCase` never commits. There, the application's outermost `atomic()` block stands for the transaction, so that locks
+behave as they would in production.
 """
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 from weakref import proxy
 
+from coordlib.api.locks import kept
 from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.holds import row_locks
 from coordlib.api.locks.rows import UNSEEN, Snapshot, WatchedStatements, snapshot_after
@@ -22,7 +24,6 @@ from coordlib.databases.django.catalogue import DJANGO
 from coordlib.errors import CoordError
 from coordlib.patches import Function, PatchSet, When
 from coordlib.sql.lexer import Dialect, text_of
-from coordlib.sql.snapshots import first_word
 
 # isort: split
 from django.db import Error
@@ -42,7 +43,7 @@ class _Transaction(WatchedStatements):
     """The transaction that is open on `db`, one of Django's connections."""
 
     def __init__(self, db: Any, snapshot: Snapshot | None) -> None:
-        super().__init__(Dialect.named(db.vendor), snapshot)
+        super().__init__(threading.get_ident(), Dialect.named(db.vendor), snapshot)
         self._db = proxy(db)
         self._alias = db.alias
         self._driver_connection = db.connection
@@ -51,25 +52,8 @@ class _Transaction(WatchedStatements):
     def is_open(self) -> bool:
         return getattr(self._db, _WATCHED) is self and self._db.connection is self._driver_connection
 
-    def would_commit(self, lock: Acquisition) -> bool:
-        return self.is_open and not self._db.needs_rollback
-
     def describe(self) -> str:
-        if self._db.settings_dict["ATOMIC_REQUESTS"]:
-            return f"the transaction of Django's database {self._alias!r}, which has ATOMIC_REQUESTS,"
-        if self._db.settings_dict["AUTOCOMMIT"] and self._db.commit_on_exit and self._db.in_atomic_block:
-            return f"the enclosing atomic() block of Django's database {self._alias!r}"
         return f"the transaction of Django's database {self._alias!r}"
-
-    def remedy(self, name: str) -> str:
-        using = "" if self._alias == "default" else f"using={self._alias!r}"
-        remedy = (
-            "Take the lock before any atomic() block, including those of get_or_create() and the admin: "
-            f"`with cluster.lock({name!r}), transaction.atomic({using}):`"
-        )
-        if self._db.settings_dict["ATOMIC_REQUESTS"]:
-            remedy += f", in a view with @transaction.non_atomic_requests({using})"
-        return remedy
 
 
 class _BlockInTest(_Transaction):
@@ -77,19 +61,17 @@ class _BlockInTest(_Transaction):
 
     def __init__(self, db: Any, depth: int) -> None:
         super().__init__(db, None)
-        self._depth = depth
-        # A decorator enters the same block at each call, so the savepoint is part of the identity. It may be None.
-        self._index = len(db.savepoint_ids) - len(db.atomic_blocks) + depth
-        self._block = db.atomic_blocks[depth]
-        self.savepoint = db.savepoint_ids[self._index]
+        # A decorator enters the same block at each call, so only the savepoint identifies it.
+        self.savepoint = db.savepoint_ids[len(db.savepoint_ids) - len(db.atomic_blocks) + depth]
+
+    def needs(self, lock: Acquisition) -> bool:
+        return self.is_open and super().needs(lock)
 
     @property
     def is_open(self) -> bool:
-        if not super().is_open or len(self._db.atomic_blocks) <= self._depth:
-            return False
-        if self.savepoint is None:
-            return self._db.atomic_blocks[self._depth] is self._block
-        return bool(self._db.savepoint_ids[self._index] == self.savepoint)
+        # A block without a savepoint never counts, because nothing would report its end.
+        is_inside = self.savepoint is not None and self.savepoint in self._db.savepoint_ids
+        return is_inside and super().is_open
 
 
 def _current_transaction(db: Any) -> _Transaction | None:
@@ -101,6 +83,7 @@ def _current_transaction(db: Any) -> _Transaction | None:
     if isinstance(state, _Transaction):
         if state.is_open:
             return state
+        kept.end(state)  # as when a block in a test has been left
         state = None
     depth = max((index + 1 for index, block in enumerate(db.atomic_blocks) if block._from_testcase), default=0)
     if depth == 0:
@@ -120,22 +103,17 @@ def _note_statement(cursor: Any, sql: object) -> _Transaction | None:
         setattr(db, _WATCHED, snapshot_after(state, text, Dialect.named(db.vendor)))
         return None
     transaction = _current_transaction(db)
-    if transaction is None:
-        return None
-    word = first_word(text)
-    if transaction.is_ended_by(text, word):
-        setattr(db, _WATCHED, None)
-        return None
-    transaction.note_statement(text, word, row_locks(transaction.used_locks), partial(_ask, db))
+    if transaction is not None:
+        transaction.note_statement(text, row_locks(transaction.used_locks), partial(_ask, db))
     return transaction
 
 
 def _ask(db: Any, query: str) -> Sequence[object]:
-    """Run a query on the driver's cursor, so that it is neither logged nor counted by `assertNumQueries`."""
+    """Run a statement on the driver's cursor, so that it is neither logged nor counted by `assertNumQueries`."""
     db.validate_no_broken_transaction()
     with db.wrap_database_errors, db.connection.cursor() as cursor:
         cursor.execute(query)
-        row: Sequence[object] = cursor.fetchone()
+        row: Sequence[object] = cursor.fetchone() if cursor.description else ()
         return row
 
 
@@ -153,6 +131,9 @@ def _wrap_execute(execute: Function) -> Function:
         except Error:
             transaction.note_failure(text_of(sql))
             raise
+        finally:
+            if transaction.is_ending:
+                _note_end(cursor.db)
         transaction.note_result(text_of(sql), cursor.cursor, partial(_ask, cursor.db))
         return result
 
@@ -194,9 +175,19 @@ def _wrap_getattr(get: Function) -> Function:
     return watched
 
 
-def _check_commit(db: Any, transaction: _Transaction, roll_back: Callable[[], None]) -> None:
+@_on_cursor("CursorDebugWrapper.debug_sql", reason="Does the same for `copy` with `DEBUG`, which bypasses that method.")
+def _wrap_debug_sql(debug_sql: Function) -> Function:
+    def watched(cursor: Any, /, sql: object = None, *arguments: Any, **options: Any) -> Any:
+        if not arguments and not options and not cursor.db.autocommit:  # `execute` and `executemany` pass more
+            _note_statement(cursor, sql)
+        return debug_sql(cursor, sql, *arguments, **options)
+
+    return watched
+
+
+def _check_commit(db: Any, check: Callable[[], None], roll_back: Callable[[], None]) -> None:
     try:
-        transaction.check_commit()
+        check()
     except CoordError:
         try:
             roll_back()  # `atomic()` does this only after a DatabaseError
@@ -208,17 +199,24 @@ def _check_commit(db: Any, transaction: _Transaction, roll_back: Callable[[], No
 def _before_commit(db: Any) -> None:
     transaction = getattr(db, _WATCHED, None)
     if type(transaction) is _Transaction and transaction.is_open:
-        _check_commit(db, transaction, db.rollback)
+        _check_commit(db, partial(transaction.begin_commit, partial(_ask, db)), db.rollback)
 
 
-@_on_connection("BaseDatabaseWrapper.commit", reason="Refuses the commit if a lock was released or lost.")
+def _note_end(db: Any) -> None:
+    transaction = getattr(db, _WATCHED, None)
+    setattr(db, _WATCHED, None)
+    if isinstance(transaction, _Transaction):
+        kept.end(transaction)
+
+
+@_on_connection("BaseDatabaseWrapper.commit", reason="Refuses the commit if a lock was lost, and releases kept locks.")
 def _wrap_commit(commit: Function) -> Function:
     def checked(db: Any, /, *arguments: Any, **options: Any) -> Any:
         if db.in_atomic_block:  # Django refuses the call, and the transaction continues
             return commit(db, *arguments, **options)
         _before_commit(db)
         result = commit(db, *arguments, **options)
-        setattr(db, _WATCHED, None)
+        _note_end(db)
         return result
 
     return checked
@@ -232,7 +230,7 @@ def _wrap_set_autocommit(set_autocommit: Function) -> Function:
             _before_commit(db)
         result = set_autocommit(db, autocommit, *arguments, **options)
         if is_boundary or not hasattr(db, _WATCHED):
-            setattr(db, _WATCHED, None)
+            _note_end(db)
         return result
 
     return checked
@@ -243,17 +241,17 @@ def _wrap_savepoint_commit(release: Function) -> Function:
     def checked(db: Any, /, sid: str, *arguments: Any, **options: Any) -> Any:
         transaction = getattr(db, _WATCHED, None)
         if type(transaction) is _BlockInTest and transaction.savepoint == sid:
-            _check_commit(db, transaction, partial(db.savepoint_rollback, sid))
+            _check_commit(db, transaction.check_commit, partial(db.savepoint_rollback, sid))
         return release(db, sid, *arguments, **options)
 
     return checked
 
 
-@_on_connection("BaseDatabaseWrapper.rollback", reason="Notices that a transaction has ended.")
+@_on_connection("BaseDatabaseWrapper.rollback", reason="Releases the locks that were kept for the transaction.")
 def _wrap_rollback(rollback: Function) -> Function:
     def watched(db: Any, /, *arguments: Any, **options: Any) -> Any:
         result = rollback(db, *arguments, **options)
-        setattr(db, _WATCHED, None)
+        _note_end(db)
         return result
 
     return watched

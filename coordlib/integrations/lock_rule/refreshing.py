@@ -4,7 +4,7 @@ Making a SQLAlchemy query under a lock return what the database has.
 A session keeps one object for each row, and normally ignores the values of a row whose object it already has. Under a
 lock, that would hide the previous holder's changes. An object is *old* if one of the caller's locks has been acquired
 since it was loaded, or if it came from a stale read and the reads are now fresh. When a query meets an old object, we
-expire its unchanged columns, and the row fills them in again.
+expire its unchanged columns, and the row fills them in again. One further query fetches the columns that the rows lack.
 
 Invariant: no column that was loaded is left expired, because an `AsyncSession` cannot load it when it is accessed.
 
@@ -15,23 +15,21 @@ a lock for each, take quadratic time.
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Hashable, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from functools import partial
-from typing import Any, Final
-from weakref import WeakKeyDictionary
+from itertools import batched
+from typing import Any, Final, NamedTuple
 
-from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.holds import row_locks
 from coordlib.api.locks.rows import stale_reads
 from coordlib.databases.sqlalchemy.catalogue import SQLALCHEMY
 from coordlib.errors import UsageError
+from coordlib.integrations.lock_rule import connections, containers
 from coordlib.patches import Function, PatchSet, When
 
 # isort: split
-from sqlalchemy import event, inspect, select
-from sqlalchemy.orm import InstanceState, PassiveFlag, Session
+from sqlalchemy import event, inspect, select, tuple_
+from sqlalchemy.orm import InstanceState, Mapper, PassiveFlag, Session, lazyload, undefer, with_polymorphic
 from sqlalchemy.orm.attributes import instance_state
 
 __all__ = ["PATCHES", "install"]
@@ -39,28 +37,42 @@ __all__ = ["PATCHES", "install"]
 PATCHES: Final = PatchSet(SQLALCHEMY, When.LOCKS)
 _patch: Final = partial(PATCHES.wrapper, is_essential=False)
 
-# The objects that were loaded under each lock, and whether that read was stale.
-_loaded_under: Final[WeakKeyDictionary[Acquisition, WeakKeyDictionary[InstanceState[Any], bool]]] = WeakKeyDictionary()
+PARAMETERS_MAX: Final = 10_000
+"""The number of values of primary keys in one further query. The drivers have limits too."""
+
+_LOADED: Final = "coordlib_freshness"  # the attribute of an `InstanceState` that has the `_Freshness` of its last load
+
+
+class _Freshness(NamedTuple):
+    """The `granted_moment` of the newest lock around a read, and whether that read is stale."""
+
+    moment: int
+    is_stale: bool
 
 
 def install() -> None:
     PATCHES.install()
-    event.listen(Session, "pending_to_persistent", lambda _, state: _note_load(state, _locks()), raw=True)
+    event.listen(Session, "after_flush", containers.note_flush)
+    event.listen(Session, "pending_to_persistent", lambda _, state: _note_load(state, _freshness()), raw=True)
 
 
-def _locks() -> list[Acquisition]:
-    return row_locks(with_read_locks=True)
+def _freshness() -> _Freshness | None:
+    """Return the freshness of what the caller reads now, or None outside locks."""
+    locks = row_locks(with_read_locks=True)
+    if not locks:
+        return None
+    is_stale = bool(stale_reads) and any(lock in stale_reads for lock in locks)
+    return _Freshness(max(lock.granted_moment for lock in locks), is_stale)
 
 
-def _note_load(state: InstanceState[Any], locks: list[Acquisition]) -> None:
-    for lock in locks:
-        if lock not in _loaded_under:
-            _loaded_under[lock] = WeakKeyDictionary()
-        _loaded_under[lock][state] = lock in stale_reads
+def _note_load(state: InstanceState[Any], now: _Freshness | None) -> None:
+    if now is not None:
+        setattr(state, _LOADED, now)
 
 
-def _is_old(state: InstanceState[Any], locks: list[Acquisition]) -> bool:
-    return any(lock not in _loaded_under or _loaded_under[lock].get(state) != (lock in stale_reads) for lock in locks)
+def _is_old(state: InstanceState[Any], now: _Freshness | None) -> bool:
+    loaded = getattr(state, _LOADED, None)
+    return now is not None and (loaded is None or loaded.moment < now.moment or loaded.is_stale != now.is_stale)
 
 
 def _columns_to_refresh(session: Session, state: InstanceState[Any]) -> list[str]:
@@ -91,23 +103,26 @@ def _wrap_processor(make_processor: Function) -> Function:
         entity: Any, mapper: Any, context: Any, result: Any, path: Any, adapter: Any, *arguments: Any, **options: Any
     ) -> Any:
         process = make_processor(entity, mapper, context, result, path, adapter, *arguments, **options)
-        locks = _locks()
-        if not locks:
+        if names := containers.columns_of(mapper):
+            process = partial(_process_and_copy, process, names)
+        now = _freshness()
+        if now is None:
             return process
         if state := options.get("refresh_state"):  # `refresh()`, or the access to an expired or deferred column
             if state.key is not None and not _columns_to_refresh(context.session, state):
-                _note_load(state, locks)
+                _note_load(state, now)
             return process
         key_of = result._tuple_getter([adapter.columns[each] if adapter else each for each in mapper.primary_key])
 
         def process_and_refresh(row: Any) -> Any:
             key = mapper.identity_key_from_primary_key(key_of(row), identity_token=context.identity_token)
             existing = context.session.identity_map.get(key)
-            if existing is not None and not context.populate_existing and _is_old(instance_state(existing), locks):
-                return _refresh(existing, partial(process, row), context, result, locks)
+            if existing is not None and not context.populate_existing and _is_old(instance_state(existing), now):
+                context.post_load_paths.setdefault(_Refresh, _Refresh(result.context)).expire(context.session, existing)
+                _note_load(instance_state(existing), now)  # first, because the row may contain this object again
             instance = process(row)
             if instance is not None and (existing is None or context.populate_existing):
-                _note_load(instance_state(instance), locks)
+                _note_load(instance_state(instance), now)
             return instance
 
         return process_and_refresh
@@ -115,26 +130,56 @@ def _wrap_processor(make_processor: Function) -> Function:
     return make_refreshing_processor
 
 
-def _refresh(old: object, process_row: Callable[[], Any], context: Any, result: Any, locks: list[Acquisition]) -> Any:
-    """Give an old object the values of its row, and return the result of `process_row`."""
-    session = context.session
-    state = instance_state(old)
-    columns = _columns_to_refresh(session, state)
-    mutables = {name: state.dict[name] for name in columns if not isinstance(state.dict[name], Hashable)}
-    if columns:
-        session.expire(old, columns)
-    _note_load(state, locks)  # now, because the row may contain this object again, as a parent of its child
-    instance = process_row()
-    missing = [name for name in columns if name not in state.dict]  # deferred, or in the table of a subclass
-    if missing:
-        _refuse_during_stream(state, missing, result.context)
-        with session.no_autoflush:
-            session.refresh(old, missing)
-    for name, value in mutables.items():
-        with suppress(Exception):  # an array cannot be compared like this
-            if value == state.dict[name]:
-                state.dict[name] = value  # the application may have a reference to it, and change it in place
+def _process_and_copy(process: Function, names: list[str], row: Any) -> Any:
+    instance = process(row)
+    if instance is not None:
+        containers.note_load(instance_state(instance), names)
     return instance
+
+
+class _Refresh:
+    """The old objects among the rows of a query. SQLAlchemy calls `invoke` before it returns those rows."""
+
+    def __init__(self, execution: Any) -> None:
+        self._execution = execution
+        self._expired: list[tuple[object, list[str], dict[str, containers.Container]]] = []
+
+    def expire(self, session: Session, instance: object) -> None:
+        state = instance_state(instance)
+        if columns := _columns_to_refresh(session, state):
+            self._expired.append((instance, columns, containers.find(state, columns)))
+            session.expire(instance, columns)
+
+    def invoke(self, context: Any, path: object) -> None:
+        expired = self._expired
+        self._expired = []
+        incomplete: dict[Mapper[Any], dict[InstanceState[Any], list[str]]] = {}
+        for instance, columns, _ in expired:
+            state = instance_state(instance)
+            if missing := [name for name in columns if name not in state.dict]:  # deferred, or in a subclass's table
+                _refuse_during_stream(state, missing, self._execution)
+                incomplete.setdefault(state.mapper.base_mapper, {})[state] = missing
+        with context.session.no_autoflush:
+            for base, missing_by_state in incomplete.items():
+                _load_columns(context.session, base, missing_by_state)
+        errors = [containers.merge(instance_state(instance), earlier) for instance, _, earlier in expired if earlier]
+        for error in filter(None, errors):
+            raise error
+
+
+def _load_columns(session: Session, base: Mapper[Any], missing: dict[InstanceState[Any], list[str]]) -> None:
+    """Load the missing columns of objects whose classes are derived from `base`."""
+    if len(missing) > 1 and not any(state.mapper.concrete or state.identity_token for state in missing):
+        entity = with_polymorphic(base, {state.class_ for state in missing})
+        query = select(entity).options(lazyload("*"))
+        for column in {state.mapper.attrs[name] for state, names in missing.items() for name in names}:
+            parent = entity if column.parent is base else getattr(entity, column.parent.class_.__name__)
+            query = query.options(undefer(getattr(parent, column.key)))
+        for states in batched(missing, PARAMETERS_MAX // len(base.primary_key), strict=False):
+            session.execute(query.where(tuple_(*base.primary_key).in_([state.identity for state in states]))).all()
+    for state, names in missing.items():
+        if not state.dict.keys() >= set(names):  # the application may filter all queries, but not this one
+            session.refresh(state.obj(), names)
 
 
 def _refuse_during_stream(state: InstanceState[Any], missing: list[str], execution: Any) -> None:
@@ -153,8 +198,7 @@ def _refuse_during_stream(state: InstanceState[Any], missing: list[str], executi
 def _wrap_get(get: Function) -> Function:
     def get_and_refresh(session: Session, /, *arguments: Any, **options: Any) -> Any:
         instance = get(session, *arguments, **options)
-        locks = _locks()
-        if instance is None or not locks or not _is_old(instance_state(instance), locks):
+        if instance is None or not _is_old(instance_state(instance), _freshness()):
             return instance
         return _select_again(session, instance_state(instance), **options)
 
@@ -169,21 +213,16 @@ def _wrap_lookup(look_up: Function) -> Function:
         if options.get("lazy_loaded_from") is None or options.get("passive", 0) & may_query != may_query:
             return instance
         state = inspect(instance, raiseerr=False)  # the result may also be None or a status
-        if state is None or not _is_old(state, _locks()) or not _can_query(state):
+        if state is None or not _is_old(state, _freshness()):
+            return instance
+        if state.async_session is not None and not connections.is_awaited():
             return instance
         # After the holder's commit, the query would need a new connection, and the lock's waiters may have them all.
-        if not session.in_transaction() and not _is_old(options["lazy_loaded_from"], _locks()):
+        if not session.in_transaction() and not _is_old(options["lazy_loaded_from"], _freshness()):
             return instance
         return _select_again(session, state)
 
     return look_up_and_refresh
-
-
-def _can_query(state: InstanceState[Any]) -> bool:
-    """Return False in an attribute access that is not awaited, if the object belongs to an `AsyncSession`."""
-    if state.async_session is None:
-        return True
-    return type(sys.modules["greenlet"].getcurrent()).__module__.startswith("sqlalchemy.")
 
 
 def _select_again(

@@ -8,6 +8,7 @@ a flush. So those four are patches.
 
 from __future__ import annotations
 
+import os
 from functools import partial
 from typing import Any, Final
 from weakref import WeakSet, ref
@@ -41,24 +42,35 @@ _WATCHED: Final = "coordlib_changes"  # the attribute of a `Session` that has it
 
 
 class _Changes(WatchedTransaction):
-    """The objects that a session's current transaction has added, changed or deleted under each lock."""
+    """
+    The objects that a session's current transaction has added, changed or deleted under each lock.
+
+    Attributes:
+        unflushed: The locks that were released before their changes had been flushed.
+    """
 
     def __init__(self, session: Session) -> None:
-        super().__init__()
+        super().__init__(_identity_of(session))
+        self.unflushed: list[Acquisition] = []
         self._session = ref(session)
         self._states: dict[Acquisition, WeakSet[InstanceState[Any]]] = {}
 
     def add(self, state: InstanceState[Any], locks: list[Acquisition]) -> None:
-        self.note_write(locks, state.class_.__name__)
+        self.note_write(locks)
         for lock in locks:
             if lock not in self._states:
                 self._states[lock] = WeakSet()
             self._states[lock].add(state)
 
-    def note_release(self, lock: Acquisition) -> str:
-        problem = super().note_release(lock)
-        self.forget(lock)  # the connection knows of any change that has been flushed
-        return problem
+    def needs(self, lock: Acquisition) -> bool:
+        if not super().needs(lock) or not self._has_unflushed_changes(lock):
+            return False  # the connection knows of any change that has been flushed
+        try:
+            self.check_flush(lock)  # now, because the flush will not be under the lock
+        except UsageError as error:
+            self.refusal = error.message
+        self.unflushed.append(lock)
+        return True
 
     def forget(self, lock: Acquisition) -> None:
         super().forget(lock)
@@ -67,28 +79,23 @@ class _Changes(WatchedTransaction):
     def has_changes_under(self, lock: Acquisition) -> bool:
         return lock in self._states
 
-    def may_commit(self, lock: Acquisition) -> bool:
+    def _has_unflushed_changes(self, lock: Acquisition) -> bool:
         session = self._session()
-        return session is not None and vars(session).get(_WATCHED) is self
-
-    def would_commit(self, lock: Acquisition) -> bool:
-        session = self._session()
-        if session is None or not self.may_commit(lock):
+        if session is None:
             return False
         deleted = session.deleted
-        for state in self._states[lock]:
+        for state in self._states.get(lock, ()):
             instance = state.obj()
             if state.session is not session or instance is None:
                 continue
             if state.pending or instance in deleted or session.is_modified(instance):
-                self._example = state.class_.__name__
                 return True
         return False
 
     def check_flush(self, lock: Acquisition) -> None:
         session = self._session()
         transaction = None if session is None else session.get_transaction()
-        if transaction is None or not self.would_commit(lock):
+        if transaction is None or not self._has_unflushed_changes(lock):
             return
         for connection, _ in _connections_of(transaction):
             connections.check_write(connection, lock)
@@ -98,24 +105,24 @@ class _Changes(WatchedTransaction):
     def describe(self) -> str:
         return "the SQLAlchemy session"
 
-    def quote(self, text: str) -> str:
-        return f"an unflushed {text}"
 
-    def remedy(self, name: str) -> str:
-        return connections.remedy_for(name)
+def _identity_of(session: Session) -> int:
+    bind = session.bind
+    return getattr(bind, connections.SESSION, id(bind)) if isinstance(bind, Connection) else id(session)
 
 
 def install() -> None:
     PATCHES.install()
     event.listen(Session, "after_attach", _note_attachment, raw=True)
     event.listen(Session, "after_begin", _note_begin)
+    event.listen(Session, "after_flush", _note_flush)
     event.listen(Session, "after_commit", _note_commit, insert=True)  # the application's listener may release the lock
     event.listen(Session, "after_transaction_end", _note_end, insert=True)
 
 
 def _note_change(session: Session | None, state: InstanceState[Any]) -> None:
     locks = row_locks()
-    if not locks or session is None or _takes_part(session, state):
+    if session is None or (not locks and _WATCHED not in vars(session)) or _takes_part(session, state):
         return
     if _WATCHED not in vars(session):
         vars(session)[_WATCHED] = _Changes(session)
@@ -171,17 +178,31 @@ def _wrap_autoflush(autoflush: Function) -> Function:
 
 
 def _connections_of(transaction: SessionTransaction) -> list[tuple[Connection, bool]]:
-    """Return each connection of a session's outermost transaction, and whether the session has only joined it."""
+    """
+    Return each connection of a session's outermost transaction, and whether the session has joined a test on it.
+
+    Without a savepoint, and outside pytest, a joined transaction is taken to be real, as that of a migration is.
+    """
     return [
-        (connection, not should_commit or type(begun) is NestedTransaction)
+        (connection, type(begun) is NestedTransaction or (not should_commit and "PYTEST_CURRENT_TEST" in os.environ))
         for key, (connection, begun, should_commit, _) in CONNECTIONS.read(transaction, {}).copy().items()
         if key is connection  # each is also listed under its engine
     ]
 
 
 def _note_begin(session: Session, transaction: SessionTransaction, begun: Connection) -> None:
+    setattr(begun, connections.SESSION, _identity_of(session))
     if transaction.parent is None and (begun, True) in _connections_of(transaction):
         connections.restart_joined(begun, is_end=False)
+
+
+def _note_flush(session: Session, _: object) -> None:
+    changes = vars(session).get(_WATCHED)
+    transaction = session.get_transaction()
+    if changes is not None and transaction is not None and changes.unflushed:
+        for connection, _ in _connections_of(transaction):
+            connections.note_flush(connection, list(filter(changes.may_commit, changes.unflushed)))
+        changes.unflushed = []
 
 
 @_on_session("SessionTransaction.commit", reason="Checks all of a session's databases before the first one commits.")
@@ -213,7 +234,8 @@ def _note_commit(session: Session) -> None:
 
 def _note_end(session: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None:
-        vars(session).pop(_WATCHED, None)
+        if changes := vars(session).pop(_WATCHED, None):
+            connections.end(changes)
         for connection, is_joined in _connections_of(transaction):
             if is_joined:
                 connections.restart_joined(connection, is_end=True)

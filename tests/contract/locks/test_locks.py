@@ -105,6 +105,47 @@ def test_releasing_a_lock_that_is_not_held_is_an_error(cluster: coordlib.Cluster
         lock.release()
 
 
+@pytest.mark.parametrize("error", [KeyError, KeyboardInterrupt])
+@pytest.mark.parametrize("cause", ["broken", "closed"])
+def test_release_does_not_replace_the_applications_exception(
+    cluster: coordlib.Cluster, error: type[BaseException], cause: str
+) -> None:
+    with client_of(cluster) as client, pytest.raises(error):
+        lock = client.lock("a")
+        lock.acquire()
+        try:
+            lock.break_() if cause == "broken" else client.close()
+            raise error
+        finally:
+            lock.release()
+
+
+def test_an_awaited_release_does_not_replace_the_applications_exception() -> None:
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            lock = cluster.lock("a")
+            await lock.acquire()
+            try:
+                await lock.break_()
+                raise KeyError
+            finally:
+                await lock.release()
+
+    with pytest.raises(KeyError):
+        asyncio.run(main())
+
+
+def test_release_reports_a_loss_inside_the_handler_of_an_earlier_exception(cluster: coordlib.Cluster) -> None:
+    lock = cluster.lock("a")
+    try:
+        raise KeyError
+    except KeyError:
+        lock.acquire()
+        lock.break_()
+        with pytest.raises(coordlib.LockLost):
+            lock.release()
+
+
 def test_a_release_through_a_second_object_is_explained(cluster: coordlib.Cluster) -> None:
     lock = cluster.lock("a")
     lock.acquire()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import itertools
 import threading
 import time
 from collections.abc import Callable
@@ -107,8 +106,40 @@ def test_a_transaction_can_nest_blocks_of_one_lock(cluster: coordlib.Cluster) ->
     assert is_free(cluster)
 
 
-@pytest.mark.parametrize(("first", "second"), list(itertools.permutations(["lock", "reader", "multilock"], 2)))
-def test_a_transaction_cannot_take_a_held_lock_again_as_a_different_kind(
+@every_kind
+@pytest.mark.parametrize("names", [["abc"], ["a", "bc"]])
+def test_a_transaction_can_take_any_lock_that_its_locks_cover(
+    cluster: coordlib.Cluster, make: Make, names: list[str]
+) -> None:
+    with cluster.transaction():
+        with ExitStack() as blocks:
+            grants = [blocks.enter_context(cluster.multilock(list(each))) for each in names]
+            with make(cluster) as nested, cluster.semaphore("c", 3):
+                assert nested is grants[0]
+        with make(cluster) as later:
+            assert later is grants[0]
+        assert not is_free(cluster)
+    assert is_free(cluster) and not cluster.lock("c").locked()
+
+
+def test_the_tasks_of_a_transaction_exclude_each_other_from_a_covered_name(cluster: coordlib.Cluster) -> None:
+    async def is_busy(name: str) -> bool:
+        async with cluster.try_lock(name) as grant:
+            return grant is None
+
+    async def main() -> None:
+        async with cluster.transaction():
+            async with cluster.lock("a"), cluster.lock("b"):
+                pass
+            async with cluster.multilock(["a", "b"]):
+                assert await asyncio.gather(is_busy("a"), is_busy("b")) == [True, True]
+            assert not await asyncio.create_task(is_busy("b"))
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(("first", "second"), [("reader", "lock"), ("reader", "multilock"), ("lock", "multilock")])
+def test_a_transaction_cannot_take_more_of_a_lock_than_it_holds(
     cluster: coordlib.Cluster, first: str, second: str
 ) -> None:
     """The second acquisition would deadlock with the first, which is held until the transaction ends."""

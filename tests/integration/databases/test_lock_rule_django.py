@@ -1,4 +1,4 @@
-"""A Django transaction that has written under a lock commits only while that lock is held."""
+"""A Django transaction that has written under a lock keeps that lock until it ends, and commits only with it."""
 
 from __future__ import annotations
 
@@ -42,8 +42,24 @@ def rows() -> list[str]:
     return run("SELECT name FROM django_row ORDER BY name")
 
 
-def refused(message: str = "'a.*' was released before") -> AbstractContextManager[Any]:
-    return pytest.raises(UsageError, match=message)
+def is_held(cluster: coordlib.Cluster) -> bool:
+    return cluster.lock("a").locked()
+
+
+@contextmanager
+def keeping(cluster: coordlib.Cluster, alias: str = "default") -> Iterator[None]:
+    """Run the block in `atomic()`, and check that lock "a" is held until exactly its end."""
+    with transaction.atomic(alias):
+        yield
+        assert is_held(cluster)
+    assert not is_held(cluster)
+
+
+@contextmanager
+def keeping_nothing(cluster: coordlib.Cluster) -> Iterator[None]:
+    with transaction.atomic():
+        yield
+        assert not is_held(cluster)
 
 
 @contextmanager
@@ -95,28 +111,26 @@ UNAFFECTED: dict[str, Block] = {
 
 @everywhere
 @pytest.mark.parametrize("kind", EXCLUSIVE)
-def test_an_early_release_rolls_back_even_if_it_is_caught(cluster: coordlib.Cluster, kind: str, setting: Any) -> None:
+def test_a_lock_is_kept_until_the_commit(cluster: coordlib.Cluster, kind: str, setting: Any) -> None:
     with setting():
-        with refused(), transaction.atomic():
-            add("before")
-            transaction.on_commit(pytest.fail)
-            with refused("enclosing atomic.* 'default'.*INSERT INTO django_row"), EXCLUSIVE[kind](cluster):
-                add()
-            assert not cluster.lock("a").locked()
+        with keeping(cluster):
+            for name in ("first", "second"):
+                with EXCLUSIVE[kind](cluster):
+                    add(name)
         with EXCLUSIVE[kind](cluster), transaction.atomic():
             add("inside")
         with EXCLUSIVE[kind](cluster):
             add("autocommit")
-        with transaction.atomic():
+        with keeping_nothing(cluster):
             add("unrelated")
             with EXCLUSIVE[kind](cluster):
-                assert rows() == ["autocommit", "inside", "unrelated"]
+                assert rows() == ["autocommit", "first", "inside", "second", "unrelated"]
 
 
 @only_postgresql
 @pytest.mark.parametrize("kind", UNAFFECTED)
 def test_some_locks_protect_no_rows(cluster: coordlib.Cluster, kind: str) -> None:
-    with transaction.atomic(), UNAFFECTED[kind](cluster):
+    with keeping_nothing(cluster), UNAFFECTED[kind](cluster):
         add()
     assert rows() == ["a"]
 
@@ -124,53 +138,71 @@ def test_some_locks_protect_no_rows(cluster: coordlib.Cluster, kind: str) -> Non
 @only_postgresql
 @everywhere
 @pytest.mark.parametrize("if_held", ["wait", "skip"])
-def test_the_order_of_the_decorators_matters(cluster: coordlib.Cluster, if_held: Any, setting: Any) -> None:
-    locked = cluster.locked("a", if_held=if_held)
-    wrong = transaction.atomic(locked(add))
-    right = locked(transaction.atomic(add))
+def test_the_decorator_keeps_its_lock_too(cluster: coordlib.Cluster, if_held: Any, setting: Any) -> None:
     with setting():
-        for name in "xy":
-            with refused():
-                wrong("wrong")
-            right(name)
-        transaction.atomic(cluster.locked("a", if_held=if_held, protects_rows=False)(add))("z")
+        with keeping(cluster):
+            for name in "xy":
+                cluster.locked("a", if_held=if_held)(add)(name)
+        with keeping_nothing(cluster):
+            cluster.locked("a", if_held=if_held, protects_rows=False)(add)("z")
         assert rows() == ["x", "y", "z"]
 
 
 @only_postgresql
 @everywhere
-def test_the_remedies_for_atomic_requests_work(cluster: coordlib.Cluster, setting: Any) -> None:
-    def serve(view: Callable[[], None]) -> None:
-        BaseHandler().make_view_atomic(view)()
-
-    def view() -> None:
-        with account, transaction.atomic():
-            add("outwards")
-
-    def in_a_transaction() -> None:
-        with cluster.transaction(), transaction.atomic(), account:
-            add("kept")
+def test_a_view_with_atomic_requests_keeps_its_lock(cluster: coordlib.Cluster, setting: Any) -> None:
+    def view() -> bool:
+        with account:
+            add()
+        return is_held(cluster)
 
     connection.settings_dict["ATOMIC_REQUESTS"] = True
     with django_test.override_settings(COORDLIB_HANDLE=cluster):
         account = django_lock("a")
     with setting():
-        with refused(r"ATOMIC_REQUESTS.*lock\('a'\), transaction.atomic\(\).*non_atomic_requests"):
-            serve(view)
-        serve(transaction.non_atomic_requests(view))
-        if setting is nullcontext:
-            serve(in_a_transaction)
-            assert rows() == ["kept", "outwards"]
+        assert BaseHandler().make_view_atomic(view)()
+        assert rows() == ["a"] and not is_held(cluster)
+
+
+@only_postgresql
+def test_a_hook_runs_after_the_release(cluster: coordlib.Cluster) -> None:
+    seen = []
+    with transaction.atomic(), cluster.lock("a"):
+        transaction.on_commit(lambda: seen.append(is_held(cluster)))
+        add()
+    assert seen == [False]
 
 
 @only_postgresql
 @everywhere
-def test_a_block_that_raises_keeps_its_error_and_cannot_commit(cluster: coordlib.Cluster, setting: Any) -> None:
+def test_a_rollback_releases_the_lock(cluster: coordlib.Cluster, setting: Any) -> None:
     with setting():
-        with refused(), transaction.atomic(), pytest.raises(KeyError), cluster.lock("a"):
+        with pytest.raises(KeyError), transaction.atomic(), cluster.lock("a"):
             add()
             raise KeyError
+        assert not is_held(cluster)
+        with transaction.atomic(), pytest.raises(KeyError), transaction.atomic(), cluster.lock("a"):
+            add()
+            raise KeyError
+        assert not is_held(cluster)
         assert rows() == []
+
+
+@only_postgresql
+def test_closing_the_connection_releases_the_lock(cluster: coordlib.Cluster) -> None:
+    with keeping_nothing(cluster):
+        with cluster.lock("a"):
+            add()
+        connection.close()
+    assert rows() == []
+
+
+@only_postgresql
+def test_a_block_without_a_savepoint_keeps_no_lock_in_a_test(cluster: coordlib.Cluster) -> None:
+    with in_a_test_case():
+        with transaction.atomic(savepoint=False), cluster.lock("a"):
+            add()
+        assert not is_held(cluster)
 
 
 @everywhere
@@ -181,7 +213,7 @@ def test_writes_that_were_undone_inside_the_lock_do_not_count(cluster: coordlib.
             raise KeyError
 
     with setting():
-        with transaction.atomic():
+        with keeping_nothing(cluster):
             add("before")
             earlier = connection.savepoint()
             with cluster.lock("a"):
@@ -191,10 +223,10 @@ def test_writes_that_were_undone_inside_the_lock_do_not_count(cluster: coordlib.
         with transaction.atomic(), transaction.atomic(), cluster.lock("a"):
             add("dry run")
             transaction.set_rollback(True)
-        with refused(), transaction.atomic(), cluster.lock("a"):
+        with keeping(cluster), cluster.lock("a"):
             add("not undone")
             undone()
-        assert rows() == ["before"]
+        assert rows() == ["before", "not undone"]
 
 
 @only_postgresql
@@ -209,31 +241,47 @@ def test_a_lock_may_outlast_its_block(cluster: coordlib.Cluster) -> None:
     assert len(rows()) == 2
 
 
-@pytest.mark.parametrize("commit", [transaction.commit, lambda: transaction.set_autocommit(True)])
-def test_a_manual_transaction_follows_the_rule(cluster: coordlib.Cluster, commit: Callable[[], None]) -> None:
+ENDS: dict[str, Callable[[], object]] = {
+    "commit": transaction.commit,
+    "rollback": transaction.rollback,
+    "COMMIT": lambda: run("COMMIT"),
+    "ROLLBACK": lambda: run("ROLLBACK"),
+}
+
+
+@pytest.mark.parametrize("end", ENDS)
+def test_a_manual_transaction_follows_the_rule(cluster: coordlib.Cluster, end: str) -> None:
     with without_autocommit():
-        for name, end in (
-            ("ended", transaction.commit),
-            ("undone", transaction.rollback),
-            ("sql", lambda: run("COMMIT")),
-        ):
-            with cluster.lock("a"):
-                add(name)
-                end()
-        with refused(), cluster.lock("a"), transaction.atomic():
+        with cluster.lock("a"):
+            add("inside")
+            ENDS[end]()
+        assert not is_held(cluster)
+        with cluster.lock("a"), transaction.atomic():
             add("late")
-        with refused():
-            run("COMMIT")
-        with refused():
+        assert is_held(cluster)
+        ENDS[end]()
+        assert not is_held(cluster)
+    assert rows() == (["inside", "late"] if end.lower() == "commit" else [])
+
+
+@pytest.mark.parametrize("commit", [ENDS["commit"], ENDS["COMMIT"], lambda: transaction.set_autocommit(True)])
+def test_no_kind_of_commit_succeeds_after_a_kept_lock_is_lost(cluster: coordlib.Cluster, commit: Any) -> None:
+    with without_autocommit():
+        with cluster.lock("a"):
+            add()
+        cluster.lock("a").break_()
+        with pytest.raises(StaleGrant):
             commit()
-    assert rows() == ["ended", "sql"]
+    assert rows() == []
 
 
 @only_postgresql
 @pytest.mark.parametrize("method", ["executemany", "callproc", "copy"])
-def test_every_method_of_a_cursor_counts(cluster: coordlib.Cluster, method: str) -> None:
+@pytest.mark.parametrize("is_debug", [False, True])
+def test_every_method_of_a_cursor_counts(cluster: coordlib.Cluster, method: str, is_debug: bool) -> None:
     run("CREATE OR REPLACE FUNCTION add_row() RETURNS void AS $$ INSERT INTO django_row VALUES ('a') $$ LANGUAGE sql")
-    with refused(), transaction.atomic(), cluster.lock("a"), connection.cursor() as cursor:
+    debugging = django_test.override_settings(DEBUG=is_debug)
+    with debugging, keeping(cluster), cluster.lock("a"), connection.cursor() as cursor:
         if method == "executemany":
             cursor.executemany("/* import */ INSERT INTO django_row VALUES (%s)", [["a"], ["b"]])
         elif method == "callproc":
@@ -241,23 +289,23 @@ def test_every_method_of_a_cursor_counts(cluster: coordlib.Cluster, method: str)
         else:
             with cursor.copy("COPY django_row FROM STDIN") as copy:
                 copy.write_row(["a"])
-    assert rows() == []
+    assert "a" in rows()
 
 
 @everywhere
 def test_a_statement_that_changes_no_rows_is_no_write(cluster: coordlib.Cluster, setting: Any) -> None:
-    with setting():
-        add()
-        with transaction.atomic(), cluster.lock("a"):
+    with setting(), django_test.override_settings(DEBUG=True):
+        with keeping_nothing(cluster), cluster.lock("a"):
             run("DELETE FROM django_row WHERE name = 'missing'")
-        with refused(), transaction.atomic(), cluster.lock("a"):
+        add()
+        with keeping(cluster), cluster.lock("a"):
             run("DELETE FROM django_row WHERE name = 'a'")
             run("DELETE FROM django_row WHERE name = 'missing'")
-        assert rows() == ["a"]
+        assert rows() == []
 
 
 def test_a_statement_that_fails_is_no_write(cluster: coordlib.Cluster) -> None:
-    with transaction.atomic():
+    with keeping_nothing(cluster):
         with cluster.lock("a"), pytest.raises(DatabaseError):
             run("INSERT INTO missing VALUES (1)")
         transaction.set_rollback(True)
@@ -265,20 +313,20 @@ def test_a_statement_that_fails_is_no_write(cluster: coordlib.Cluster) -> None:
 
 @only_postgresql
 def test_the_row_count_of_a_script_hides_no_write(cluster: coordlib.Cluster) -> None:
-    with refused(), transaction.atomic(), cluster.lock("a"):
+    with keeping(cluster), cluster.lock("a"):
         run("DELETE FROM django_row; INSERT INTO django_row VALUES ('a')")
-    assert rows() == []
+    assert rows() == ["a"]
 
 
 @only_postgresql
 def test_postgresql_is_asked_whether_a_function_has_written(cluster: coordlib.Cluster) -> None:
     body = "INSERT INTO django_row SELECT 'a' WHERE $1; SELECT 7"
     run(f"CREATE FUNCTION pg_temp.add_if(boolean) RETURNS int LANGUAGE sql AS $$ {body} $$")
-    with transaction.atomic(), cluster.lock("a"):
+    with keeping_nothing(cluster), cluster.lock("a"):
         assert run("SELECT pg_temp.add_if(false)") == [7]
-    with refused(), transaction.atomic(), cluster.lock("a"):
+    with keeping(cluster), cluster.lock("a"):
         run("SELECT pg_temp.add_if(true)")
-    assert rows() == []
+    assert rows() == ["a"]
 
 
 @everywhere
@@ -304,13 +352,14 @@ def test_a_forgotten_lock_does_not_stop_later_transactions(cluster: coordlib.Clu
 @only_postgresql
 def test_the_rule_follows_a_task_into_sync_to_async(cluster: coordlib.Cluster) -> None:
     async def pay(name: str) -> None:
-        async with cluster.lock("a"):
+        async with cluster.lock("a", timeout=0):
             await sync_to_async(transaction.atomic(add))(name)
 
-    async_to_sync(pay)("right")
-    with refused(), transaction.atomic():
-        async_to_sync(pay)("wrong")
-    assert rows() == ["right"]
+    async_to_sync(pay)("alone")
+    with keeping(cluster):
+        async_to_sync(pay)("first")
+        async_to_sync(pay)("second")
+    assert rows() == ["alone", "first", "second"]
 
 
 @only_postgresql
@@ -318,12 +367,12 @@ def test_a_transaction_of_coordlib_exempts_only_the_databases_that_take_part(
     cluster: coordlib.Cluster, register: Any
 ) -> None:
     register("audit")
-    with refused("'audit'"), transaction.atomic("audit"), cluster.transaction(), cluster.lock("a"):
+    with keeping(cluster, "audit"), cluster.transaction(), cluster.lock("a"):
         with transaction.atomic():
             add("kept")
         with coordlib.independent():
             add("late", "audit")
-    assert rows() == ["kept"]
+    assert rows() == ["kept", "late"]
 
 
 # --- snapshots --------------------------------------------------------------------------------------------
@@ -340,7 +389,7 @@ def test_a_write_after_a_read_from_an_older_snapshot_is_refused(cluster: coordli
     with without_autocommit():
         begin_at(level)
         run("SELECT name FROM django_row WHERE name = %s OR name = 'secret'", "hidden")
-        expected = refused(message) if has_snapshot else nullcontext()
+        expected = pytest.raises(UsageError, match=message) if has_snapshot else nullcontext()
         with CaptureQueriesContext(connection) as queries, expected, cluster.lock("a"):
             rows()
             add()

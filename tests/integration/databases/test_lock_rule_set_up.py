@@ -49,13 +49,15 @@ def run(*parts: str, url: str = "sqlite://") -> str:
 def test_django_is_watched_even_if_the_cluster_object_is_created_inside_atomic(is_in_test: bool) -> None:
     test = "from django.test import TestCase; del DATABASES['legacy']; TestCase._enter_atomics()"
     program = """
-        import coordlib, pytest
-        with pytest.raises(coordlib.UsageError), transaction.atomic():
-            with pytest.raises(coordlib.UsageError), coordlib.local().lock("a"):
+        import coordlib
+        with transaction.atomic():
+            lock = coordlib.local().lock("a")
+            with lock:
                 run("INSERT INTO item VALUES ('a')")
-        print(run("SELECT * FROM item").fetchall())
+            print(lock.locked())
+        print(lock.locked())
     """
-    assert run(DJANGO, test if is_in_test else "", program) == "[]\n"
+    assert run(DJANGO, test if is_in_test else "", program).split() == ["True", "False"]
 
 
 @pytest.mark.parametrize("order", ["cluster last", "cluster first", "cluster inside"])

@@ -1,4 +1,4 @@
-"""A SQLAlchemy transaction that has written under a lock commits only while that lock is held."""
+"""A SQLAlchemy transaction that has written under a lock keeps that lock until it ends, and commits only with it."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import gc
 import sqlite3
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, closing, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -40,8 +40,12 @@ on_postgresql = pytest.mark.parametrize("engine", ["postgres"], indirect=True)
 on_servers = pytest.mark.parametrize("engine", ["postgres", "maria", "mysql"], indirect=True)
 
 
-def refused(message: str = "'a' was released before") -> AbstractContextManager[Any]:
+def refused(message: str) -> AbstractContextManager[Any]:
     return pytest.raises(UsageError, match=message)
+
+
+def is_held(cluster: coordlib.Cluster) -> bool:
+    return cluster.lock("a").locked()
 
 
 @pytest.fixture(params=["postgres", "maria", "mysql", "sqlite"])
@@ -72,35 +76,87 @@ def rows(session: Session) -> list[str]:
 
 
 @pytest.mark.parametrize("write", WRITES)
-def test_an_early_release_rolls_back_even_if_it_is_caught(
-    cluster: coordlib.Cluster, session: Session, write: str
-) -> None:
+def test_a_lock_is_kept_until_the_commit(cluster: coordlib.Cluster, session: Session, write: str) -> None:
     order = save(session, "old")
-    with refused(r"released before the SQLAlchemy session.*session\.commit\(\)"), cluster.lock("a"):
-        WRITES[write](session, order)
-    with refused():
-        session.commit()
-    session.commit()  # nothing is left
-    assert rows(session) == ["old"]
-
     with cluster.lock("a"):
         WRITES[write](session, order)
-        session.commit()
-        session.scalars(READ).all()  # this begins a transaction that only reads
-    save(session, "later")
-    assert "later" in rows(session)
+    assert is_held(cluster)
+    session.commit()
+    assert not is_held(cluster)
+    assert rows(session) != ["old"]
 
 
 @on_postgresql
 @pytest.mark.parametrize("write", WRITES)
-def test_a_block_that_raises_keeps_its_error_and_cannot_commit(
-    cluster: coordlib.Cluster, session: Session, write: str
+def test_a_commit_inside_the_block_keeps_nothing(cluster: coordlib.Cluster, session: Session, write: str) -> None:
+    order = save(session, "old")
+    with cluster.lock("a"):
+        WRITES[write](session, order)
+        session.commit()
+        session.scalars(READ).all()  # this begins a transaction that only reads
+    assert not is_held(cluster)
+
+
+@on_postgresql
+@pytest.mark.parametrize("write", WRITES)
+@pytest.mark.parametrize("end", ["rollback", "close"])
+def test_a_block_that_raises_keeps_the_lock_until_the_rollback(
+    cluster: coordlib.Cluster, session: Session, write: str, end: str
 ) -> None:
     order = save(session, "old")
-    with refused(), session.begin(), pytest.raises(KeyError), cluster.lock("a"):
+    with pytest.raises(KeyError), cluster.lock("a"):
         WRITES[write](session, order)
         raise KeyError
+    assert is_held(cluster)
+    getattr(session, end)()
+    assert not is_held(cluster)
     assert rows(session) == ["old"]
+
+
+@on_postgresql
+@pytest.mark.parametrize("first", ["add", "flush", "text"])
+def test_a_session_can_enter_its_kept_lock_again(cluster: coordlib.Cluster, session: Session, first: str) -> None:
+    order = save(session, "old")
+    with cluster.lock("a") as grant:
+        WRITES[first](session, order)
+    with cluster.lock("a", timeout=0) as again:
+        assert again is grant
+        session.add(Order(name="added"))
+        session.execute(insert(Order).values(name="inserted"))
+    assert is_held(cluster)
+    session.commit()
+    assert not is_held(cluster)
+    assert {"added", "inserted", "new"} <= set(rows(session))
+
+
+@on_postgresql
+@pytest.mark.parametrize("first", ["add", "flush"])
+@pytest.mark.parametrize("second", ["add", "text"])
+def test_a_second_session_cannot_write_under_a_kept_lock(
+    cluster: coordlib.Cluster, engine: Engine, first: str, second: str
+) -> None:
+    with Session(engine) as one, Session(engine) as other:
+        with cluster.lock("a"):
+            WRITES[first](one, Order())
+        with refused("another session has not committed"), cluster.lock("a"):
+            WRITES[second](other, Order())
+        with refused("another session"):
+            other.commit()
+        save(other, "outside the lock")
+        one.commit()
+        assert rows(one) == ["new", "outside the lock"]
+
+
+@on_postgresql
+def test_a_lock_is_kept_until_the_last_of_its_writers_has_ended(cluster: coordlib.Cluster, engine: Engine) -> None:
+    with Session(engine) as one, Session(engine) as other:
+        with cluster.lock("a"):
+            one.add(Order(name="one"))
+            other.execute(insert(Order).values(name="other"))
+        one.commit()
+        assert is_held(cluster)
+        other.commit()
+        assert not is_held(cluster)
 
 
 @on_postgresql
@@ -114,14 +170,16 @@ def test_writes_that_were_undone_inside_the_lock_do_not_count(
         end = session.begin_nested().rollback if undo == "savepoint" else getattr(session, undo)
         WRITES[write](session, order)
         end()
+    assert not is_held(cluster)
     save(session, "later")
     assert rows(session) == ["later", "old"]
 
 
 @on_postgresql
 def test_releasing_a_savepoint_is_no_commit(cluster: coordlib.Cluster, session: Session) -> None:
-    with refused(), cluster.lock("a"), session.begin_nested():
+    with session.begin_nested(), cluster.lock("a"):
         session.add(Order(name="a"))
+    assert is_held(cluster)
 
 
 @on_postgresql
@@ -136,20 +194,23 @@ def test_a_block_that_changes_nothing_is_unaffected(cluster: coordlib.Cluster, s
     with cluster.lock("a", protects_rows=False), cluster.semaphore("b", 2), cluster.rwlock("c").read():
         session.add(Order(name="unprotected"))
         session.flush()
+    assert not is_held(cluster)
     session.commit()
     assert rows(session) == ["flushed", "old", "pending", "unprotected"]
 
 
 @on_postgresql
-def test_a_query_may_flush_only_the_changes_from_before_the_lock(cluster: coordlib.Cluster, session: Session) -> None:
+def test_the_autoflush_of_earlier_changes_keeps_no_lock(cluster: coordlib.Cluster, session: Session) -> None:
     with cluster.lock("outer"):
         session.add(Order(name="earlier"))
         with cluster.lock("a"):
             assert list(session.scalars(READ)) == ["earlier"]
+        assert not is_held(cluster)
         session.commit()
-    with refused(), cluster.lock("a"):
+    with cluster.lock("a"):
         session.add(Order(name="late"))
         session.scalars(READ).all()
+    assert is_held(cluster)
     session.rollback()
     assert rows(session) == ["earlier"]
 
@@ -167,6 +228,26 @@ def test_a_lost_lock_stops_the_commit(cluster: coordlib.Cluster, session: Sessio
 
 
 @on_postgresql
+@pytest.mark.parametrize("write", ["change", "flush"])
+@pytest.mark.parametrize("moment", ["before", "during the flush"])
+def test_a_kept_lock_that_is_lost_stops_the_commit(
+    cluster: coordlib.Cluster, engine: Engine, write: str, moment: str
+) -> None:
+    with Session(engine) as session:
+        order = save(session, "old")
+        with cluster.lock("a"):
+            WRITES[write](session, order)
+        if moment == "before":
+            cluster.lock("a").break_()
+        else:
+            event.listen(session, "before_commit", lambda _: cluster.lock("a").break_())
+        with pytest.raises(StaleGrant):
+            session.commit()
+    with Session(engine) as session:
+        assert rows(session) == ["old"]
+
+
+@on_postgresql
 def test_a_listener_may_release_the_lock_after_the_commit(cluster: coordlib.Cluster, session: Session) -> None:
     lock = cluster.lock("a")
     lock.acquire()
@@ -177,10 +258,10 @@ def test_a_listener_may_release_the_lock_after_the_commit(cluster: coordlib.Clus
 
 @on_postgresql
 @pytest.mark.parametrize("mode", ["conditional_savepoint", "create_savepoint"])
-def test_a_joined_transaction_is_exempt_only_if_it_never_commits(
+def test_a_tests_transaction_is_exempt_only_if_it_never_commits(
     cluster: coordlib.Cluster, engine: Engine, mode: Any
 ) -> None:
-    with refused(), engine.begin() as connection:
+    with refused("'a' was released before.*Commit inside"), engine.begin() as connection:
         for name in "xy":
             with cluster.lock("a"), Session(connection, join_transaction_mode=mode) as session:
                 save(session, name)
@@ -189,31 +270,59 @@ def test_a_joined_transaction_is_exempt_only_if_it_never_commits(
         assert list(connection.scalars(READ)) == []
 
 
-def test_a_connection_follows_the_rule(cluster: coordlib.Cluster, engine: Engine) -> None:
+@on_postgresql
+def test_outside_tests_a_lock_is_kept_for_the_transaction_that_a_session_has_joined(
+    cluster: coordlib.Cluster, engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This is how a migration of Alembic uses the ORM."""
+    monkeypatch.delenv("PYTEST_CURRENT_TEST")
+    with engine.begin() as connection:
+        for name in "xy":
+            with Session(connection) as session:
+                with cluster.lock("a", timeout=0):
+                    session.add(Order(name=name))
+                session.commit()
+            assert is_held(cluster)
+    assert not is_held(cluster)
+    with Session(engine) as session:
+        assert rows(session) == ["x", "y"]
+
+
+@pytest.mark.parametrize("end", ["commit", "rollback", "close", "COMMIT", "ROLLBACK"])
+def test_a_connection_follows_the_rule(cluster: coordlib.Cluster, engine: Engine, end: str) -> None:
     with engine.connect() as connection:
         with cluster.lock("a"):
-            connection.execute(insert(Order).values(name="inside"))
-            connection.commit()
-        with refused(f"{engine.name} database.*INSERT INTO item"), cluster.lock("a"):
             connection.exec_driver_sql("INSERT INTO item VALUES ('late')")
-        with refused():
-            connection.exec_driver_sql("COMMIT")
-        with refused():
-            connection.commit()
-        assert list(connection.scalars(READ)) == ["inside"]
+        assert is_held(cluster)
+        if end.isupper():
+            connection.exec_driver_sql(end)
+        else:
+            getattr(connection, end)()
+        assert not is_held(cluster)
+        if end.isupper() and engine.name == "sqlite":
+            connection.exec_driver_sql("BEGIN")  # its driver insists on an open transaction
+    with Session(engine) as session:
+        assert rows(session) == (["late"] if end.lower() == "commit" else [])
 
 
 @on_postgresql
 def test_a_scoped_session_follows_the_rule(cluster: coordlib.Cluster, engine: Engine) -> None:
     session = scoped_session(sessionmaker(engine))
-    with refused(), cluster.lock("a"):
-        session.add(Order(name="late"))
-    session.remove()
     with cluster.lock("a"):
-        session.add(Order(name="inside"))
-        session.commit()
-    assert list(session.scalars(READ)) == ["inside"]
+        session.add(Order(name="late"))
+    assert is_held(cluster)
     session.remove()
+    assert not is_held(cluster)
+
+
+@on_postgresql
+def test_a_commit_that_fails_raises_its_own_error_and_releases_the_lock(
+    cluster: coordlib.Cluster, engine: Engine
+) -> None:
+    with pytest.raises(IntegrityError), Session(engine) as session, session.begin(), cluster.lock("a"):
+        session.execute(text("CREATE TEMPORARY TABLE seat (number int UNIQUE INITIALLY DEFERRED)"))
+        session.execute(text("INSERT INTO seat VALUES (7), (7)"))
+    assert not is_held(cluster)
 
 
 @on_postgresql
@@ -223,10 +332,11 @@ def test_a_session_commits_none_of_its_databases_if_one_is_refused(
     other = create_engine(f"sqlite:///{tmp_path}/other")
     Base.metadata.create_all(other)
     for early, locked in (engine, other), (other, engine):
-        with refused(), Session() as session, session.begin():
+        with pytest.raises(StaleGrant), Session() as session, session.begin():
             session.execute(insert(Order).values(name="a"), bind_arguments={"bind": early})
-            with suppress(UsageError), cluster.lock("a"):
+            with cluster.lock("a"):
                 session.execute(insert(Order).values(name="a"), bind_arguments={"bind": locked})
+            cluster.lock("a").break_()
         with Session(early) as session:
             assert rows(session) == []
     other.dispose()
@@ -245,6 +355,7 @@ def test_autocommit_is_unaffected(cluster: coordlib.Cluster, engine: Engine, pla
         with cluster.lock("a"):
             connection.execute(READ)
             connection.execute(insert(Order).values(name="a"))
+        assert not is_held(cluster)
     automatic.dispose()
     with Session(engine) as session:
         assert rows(session) == ["a"]
@@ -256,8 +367,10 @@ def test_sqlite_with_its_own_begin_is_not_taken_for_autocommit(cluster: coordlib
         with engine.connect() as connection, cluster.lock("a"):
             Base.metadata.create_all(connection)
         event.listen(engine, "begin", lambda connection: connection.exec_driver_sql("BEGIN"))
-        with refused(), engine.begin() as connection, cluster.lock("a"):
-            connection.execute(insert(Order).values(name="a"))
+        with engine.begin() as connection:
+            with cluster.lock("a"):
+                connection.execute(insert(Order).values(name="a"))
+            assert is_held(cluster)
 
 
 def test_a_transaction_of_coordlib_exempts_only_the_databases_that_take_part(app: Application, tmp_path: Path) -> None:
@@ -267,15 +380,19 @@ def test_a_transaction_of_coordlib_exempts_only_the_databases_that_take_part(app
     coordlib.independent(audit)
     session = app.session()
     session.execute(READ)
-    with refused(), Session(audit) as log, log.begin(), app.committing():
-        with app.cluster.lock("a"):
-            session.execute(insert(Order).values(name="flushed"))
-            session.add(Order(name="kept"))
-            log.add(Order(name="late"))
-        session.commit()
+    with Session(audit) as log, log.begin():
+        with app.committing():
+            with app.cluster.lock("a"):
+                session.execute(insert(Order).values(name="flushed"))
+                session.add(Order(name="kept"))
+                log.add(Order(name="late"))
+            session.commit()
+        assert is_held(app.cluster)
+    assert not is_held(app.cluster)
     assert app.db.rows() == ["flushed", "kept"]
-    with refused(), app.cluster.lock("a"):  # outside a transaction, a registered engine is like any other
+    with app.cluster.lock("a"):  # outside a transaction, a registered engine is like any other
         session.execute(insert(Order).values(name="late"))
+    assert is_held(app.cluster)
     session.rollback()
 
 
@@ -308,11 +425,11 @@ def test_an_async_session_follows_the_rule(postgres: Postgres, driver: str, writ
 
     async def main() -> None:
         async with coordlib.AsyncCluster.local() as cluster, session:
-            with refused():
-                async with cluster.lock("a"):
-                    await asyncio.create_task(add("late"))
-            with refused():
-                await session.commit()
+            async with cluster.lock("a"):
+                await asyncio.create_task(add("late"))
+            assert await cluster.lock("a").locked()
+            await session.commit()
+            assert not await cluster.lock("a").locked()
             await session.execute(READ)
             with refused("snapshot"):
                 async with cluster.lock("a"):
@@ -324,7 +441,7 @@ def test_an_async_session_follows_the_rule(postgres: Postgres, driver: str, writ
         await engine.dispose()
 
     asyncio.run(main())
-    assert postgres.rows() == ["inside"]
+    assert postgres.rows() == ["inside", "late"]
 
 
 def test_a_task_that_the_block_does_not_wait_for_is_not_under_the_lock(postgres: Postgres) -> None:
@@ -344,11 +461,25 @@ def test_a_task_that_the_block_does_not_wait_for_is_not_under_the_lock(postgres:
             async with cluster.lock("a"):
                 tasks.create_task(audit())
                 await has_written.wait()
+            assert not await cluster.lock("a").locked()
             is_released.set()
         await engine.dispose()
 
     asyncio.run(main())
     assert postgres.rows() == ["audit"]
+
+
+def test_a_task_that_starts_after_the_block_waits_for_the_commit(postgres: Postgres) -> None:
+    engine = create_async_engine(postgres.url)
+
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster, AsyncSession(engine) as session:
+            async with cluster.lock("a"):
+                session.add(Order(name="a"))
+            assert await asyncio.create_task(cluster.lock("a").acquire(blocking=False)) is None
+        await engine.dispose()
+
+    asyncio.run(main())
 
 
 # --- snapshots --------------------------------------------------------------------------------------------
@@ -388,6 +519,69 @@ def test_a_write_is_refused_exactly_if_a_read_under_the_lock_can_miss_a_row(
             with nullcontext() if result else refused("from a snapshot that `.*` took before the lock"):
                 connection.exec_driver_sql(SELL)
             connection.rollback()
+
+
+SEAT = "SELECT name FROM item WHERE name = 'seat'"
+USER = "FROM item AS a WHERE a.name = 'user'"
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        f"SELECT ({SEAT}) {USER} FOR UPDATE",
+        f"SELECT a.name {USER} AND EXISTS ({SEAT}) FOR UPDATE",
+        f"SELECT a.name {USER} AND EXISTS ({SEAT} FOR UPDATE) FOR UPDATE",
+        f"SELECT name FROM ({SEAT} LIMIT 1) AS seats FOR UPDATE",
+        f"SELECT count(*) FROM ({SEAT} FOR UPDATE) AS seats",
+        f"SELECT EXISTS ({SEAT} FOR UPDATE)",
+        "SELECT b.name FROM item AS a JOIN item AS b WHERE a.name = 'user' AND b.name = 'seat' FOR UPDATE OF a",
+        f"{SEAT} FOR UPDATE OF item",
+        "SELECT find_seat()",
+        f"SELECT find_seat() {USER} FOR UPDATE",
+    ],
+)
+def test_subqueries_and_stored_functions_read_from_the_snapshot(
+    cluster: coordlib.Cluster, db: AnyDatabase, query: str
+) -> None:
+    engine = create_engine(db.url, isolation_level="REPEATABLE READ")
+    db.stack.callback(engine.dispose)
+    body = "LANGUAGE sql" if isinstance(db, Postgres) else "READS SQL DATA"
+    sql(db.observer, f"CREATE FUNCTION find_seat() RETURNS text {body} RETURN ({SEAT})")
+    db.stack.callback(sql, db.observer, "DROP FUNCTION find_seat")
+    sql(db.observer, "INSERT INTO item VALUES ('user')")
+    with engine.connect() as connection:
+        if engine.name == "postgresql":
+            query = query.replace("JOIN", "CROSS JOIN")
+        elif engine.dialect.is_mariadb:
+            query = query.partition(" OF ")[0]  # it has no such clause
+
+        def sell(*, is_checked: bool) -> object:
+            connection.exec_driver_sql(COUNT)
+            sql(db.observer, "INSERT INTO item VALUES ('seat')")
+            with cluster.lock("a", protects_rows=is_checked):
+                result = connection.exec_driver_sql(query).scalar()
+                connection.exec_driver_sql(SELL)
+            return result
+
+        is_fresh = sell(is_checked=False)
+        connection.rollback()
+        sql(db.observer, "DELETE FROM item WHERE name = 'seat'")
+        with nullcontext() if is_fresh else refused("from a snapshot"):
+            sell(is_checked=True)
+
+
+@on_servers
+def test_a_stale_read_stops_the_commit_of_a_change_that_is_flushed_after_the_block(
+    cluster: coordlib.Cluster, engine: Engine
+) -> None:
+    with Session(engine.execution_options(isolation_level="REPEATABLE READ")) as session:
+        session.execute(READ)
+        with cluster.lock("a"):
+            session.execute(READ)
+            session.add(Order(name="stale"))
+        with refused("snapshot"):
+            session.commit()
+        assert rows(session) == [] and not is_held(cluster)
 
 
 @on_servers
@@ -460,13 +654,13 @@ def test_only_the_applications_own_snapshot_counts_in_a_test(cluster: coordlib.C
 
 
 def test_a_statement_that_changes_no_rows_is_no_write(cluster: coordlib.Cluster, session: Session) -> None:
-    save(session, "old")
     with cluster.lock("a"):
         session.execute(text("DELETE FROM item WHERE name = 'missing'"))
-    session.commit()
+    assert not is_held(cluster)
+    save(session, "old")
     with pytest.raises(IntegrityError), session.begin_nested(), cluster.lock("a"):
         session.execute(insert(Order).values(name="old"))
-    session.commit()
+    assert not is_held(cluster)
 
 
 @pytest.mark.parametrize("order", [("old", "missing"), ("missing", "old")])
@@ -474,9 +668,21 @@ def test_a_statement_that_changes_no_rows_hides_no_other_write(
     cluster: coordlib.Cluster, session: Session, order: tuple[str, str]
 ) -> None:
     save(session, "old")
-    with refused(), cluster.lock("a"):
+    with cluster.lock("a"):
         for name in order:
             session.execute(text("DELETE FROM item WHERE name = :name"), {"name": name})
+    assert is_held(cluster)
+
+
+@on_postgresql
+def test_a_row_that_a_rule_redirects_is_a_write(cluster: coordlib.Cluster, engine: Engine) -> None:
+    with engine.connect() as connection:
+        connection.execute(text("CREATE TEMPORARY TABLE trash AS SELECT 'deleted' AS name"))
+        connection.execute(text("CREATE RULE keep AS ON DELETE TO trash DO INSTEAD INSERT INTO item VALUES (old.name)"))
+        connection.commit()
+        with cluster.lock("a"):
+            assert connection.execute(text("DELETE FROM trash")).rowcount == 0
+        assert is_held(cluster)
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
@@ -491,9 +697,10 @@ def test_postgresql_is_asked_whether_a_function_has_written(postgres: Postgres, 
             await db.commit()
             async with cluster.lock("a"):
                 assert await db.scalar(text("SELECT pg_temp.add_if(false)")) == 7
-            with refused():
-                async with cluster.lock("a"):
-                    await db.execute(text("SELECT pg_temp.add_if(true)"))
+            assert not await cluster.lock("a").locked()
+            async with cluster.lock("a"):
+                await db.execute(text("SELECT pg_temp.add_if(true)"))
+            assert await cluster.lock("a").locked()
         await engine.dispose()
 
     asyncio.run(main())

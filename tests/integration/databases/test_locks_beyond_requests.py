@@ -73,7 +73,7 @@ def insert(db: Connection) -> None:
 
 
 @pytest.mark.parametrize("serve", [in_django, in_flask, in_celery, in_huey])
-def test_a_lock_that_is_handed_over_does_not_fail_the_next_request(
+def test_a_lock_that_is_handed_over_does_not_cover_the_next_request(
     cluster: coordlib.Cluster, db: Connection, serve: Callable[[Work], None]
 ) -> None:
     lock = cluster.lock("export")
@@ -81,11 +81,12 @@ def test_a_lock_that_is_handed_over_does_not_fail_the_next_request(
     serve(lambda: insert(db))
     with ThreadPoolExecutor() as pool:
         pool.submit(lock.release).result()
+    assert not lock.locked()
     db.commit()
     assert db.scalar(text("SELECT count(*) FROM item")) == 1
 
 
-def test_a_lock_that_is_handed_over_does_not_fail_the_next_message(cluster: coordlib.Cluster, db: Connection) -> None:
+def test_a_lock_that_is_handed_over_does_not_cover_the_next_message(cluster: coordlib.Cluster, db: Connection) -> None:
     lock = cluster.lock("export")
     steps = [lock.acquire, lambda: insert(db)]
     broker = StubBroker(middleware=[])
@@ -103,6 +104,7 @@ def test_a_lock_that_is_handed_over_does_not_fail_the_next_message(cluster: coor
         lock.release()
     finally:
         worker.stop()
+    assert not lock.locked()
     db.commit()
     assert db.scalar(text("SELECT count(*) FROM item")) == 1
 
@@ -111,9 +113,23 @@ def test_a_lock_that_is_handed_over_does_not_fail_the_next_message(cluster: coor
 def test_a_block_around_several_requests_covers_them(
     cluster: coordlib.Cluster, db: Connection, serve: Callable[[Work], None]
 ) -> None:
-    with pytest.raises(coordlib.UsageError, match="was released before"), cluster.lock("export"):
+    with cluster.lock("export"):
         serve(list)
         serve(lambda: insert(db))
+    assert cluster.lock("export").locked()
+
+
+def test_a_lock_that_a_pool_has_handed_over_waits_for_the_commit_of_its_next_job(
+    cluster: coordlib.Cluster, db: Connection
+) -> None:
+    lock = cluster.lock("export")
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(lock.acquire).result()
+        pool.submit(insert, db).result()
+        lock.release()
+        assert cluster.lock("export").acquire(blocking=False) is None  # the transaction is not this thread's
+        pool.submit(db.commit).result()
+    assert not lock.locked()
 
 
 def render_twice() -> None:
@@ -128,5 +144,5 @@ def test_a_request_inside_a_job_does_not_uncover_it(cluster: coordlib.Cluster, d
     lock.acquire()
     detour()
     insert(db)
-    with pytest.raises(coordlib.UsageError, match="was released before"):
-        lock.release()
+    lock.release()
+    assert lock.locked()

@@ -289,6 +289,23 @@ def test_a_lock_inside_a_transaction_refreshes_too(cluster: Cluster, engine: Eng
     registered.dispose()
 
 
+@pytest.mark.parametrize("query", [select(Account), select(Account).options(load_only(Account.note))])
+def test_one_further_query_fetches_the_missing_columns_of_all_rows(
+    cluster: Cluster, engine: Engine, session: Session, query: Any
+) -> None:
+    session.add_all(kind(id=number, customer_id=1) for number, kind in enumerate([Account, Savings] * 10, start=2))
+    session.commit()
+    accounts = session.scalars(select(Account)).all()
+    assert {(account.points, getattr(account, "interest", 0)) for account in accounts} == {(0, 0)}
+    with engine.begin() as connection:
+        connection.execute(text("UPDATE refreshed_account SET points = 1; UPDATE refreshed_savings SET interest = 1"))
+    with cluster.lock("account"):
+        statements = statements_of(engine)
+        session.scalars(query).all()
+        assert {(account.points, getattr(account, "interest", 1)) for account in accounts} == {(1, 1)}
+        assert len(statements) == 2
+
+
 def test_a_stream_from_mariadb_is_not_cut_short(cluster: Cluster, maria_engine: Engine) -> None:
     with Session(maria_engine) as session:
         account = load_everything(session)

@@ -1,4 +1,4 @@
-"""A lock that a FastAPI dependency holds covers its view, and a success is never rolled back after it was sent."""
+"""The locks of a FastAPI request last until its commit, and a success is never rolled back after it was sent."""
 
 # ruff: noqa: B008
 
@@ -8,21 +8,25 @@ import asyncio
 import socket
 import subprocess
 import sys
+import threading
 from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from typing import Any
 
 import httpx
 import pytest
 import uvicorn
 from fastapi import BackgroundTasks, Depends, FastAPI, Request
+from fastapi.concurrency import run_in_threadpool
 from fastapi.responses import StreamingResponse
 from fastapi.testclient import TestClient
 from sqlalchemy import Engine, NullPool, create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from coordlib import Cluster, UsageError
-from coordlib.integrations.lock_rule import fastapi as dependencies
+import coordlib
+from coordlib import Cluster
 from tests.support.clusters import client_of
 from tests.support.databases import Postgres
 
@@ -55,10 +59,12 @@ class Shop:
         self.app = FastAPI()
         self.cluster = cluster
         self.engine = engine
+        self.was_held_at_commit: list[bool] = []
 
     def session(self) -> Iterator[Session]:
         with Session(self.engine) as session, session.begin():
             yield session
+            self.was_held_at_commit.append(self.cluster.lock("account").locked())
 
     def plain_lock(self) -> Iterator[None]:
         with self.cluster.lock("account", timeout=60):
@@ -97,7 +103,7 @@ async def pass_through(request: Request, call_next: Any) -> Any:
 
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize("has_middleware", [False, True])
-def test_a_release_before_the_response_and_the_commit_is_refused(
+def test_a_lock_that_ends_before_the_response_is_kept_until_the_commit(
     shop: Shop, lock: Any, is_async: bool, has_middleware: bool
 ) -> None:
     def view(session: Session = Depends(shop.session)) -> None:
@@ -109,7 +115,7 @@ def test_a_release_before_the_response_and_the_commit_is_refused(
     if has_middleware:
         shop.app.middleware("http")(pass_through)
     shop.app.post("/", dependencies=[Depends(lock, scope="function")])(async_view if is_async else view)
-    assert (shop.post(), shop.balance()) == (500, 0)
+    assert (shop.post(), shop.balance(), shop.was_held_at_commit) == (200, 1, [True])
 
 
 def test_the_lock_covers_later_dependencies(shop: Shop, lock: Any) -> None:
@@ -117,26 +123,19 @@ def test_the_lock_covers_later_dependencies(shop: Shop, lock: Any) -> None:
         pay(session)
 
     shop.app.post("/", dependencies=[Depends(paying)])(lambda: None)
-    assert (shop.post(), shop.balance()) == (500, 0)
+    assert (shop.post(), shop.balance(), shop.was_held_at_commit) == (200, 1, [True])
 
 
 @pytest.mark.parametrize("place", ["view", "stream", "background task"])
 def test_a_lock_that_outlasts_the_response_is_kept_until_the_commit(shop: Shop, lock: Any, place: str) -> None:
-    is_locked_at_commit = []
-
-    def checking_session() -> Iterator[Session]:
-        with Session(shop.engine) as session, session.begin():
-            yield session
-            is_locked_at_commit.append(shop.cluster.lock("account").locked())
-
     @shop.app.post("/")
-    def view(tasks: BackgroundTasks, session: Session = Depends(checking_session), _: None = Depends(lock)) -> Any:
+    def view(tasks: BackgroundTasks, session: Session = Depends(shop.session), _: None = Depends(lock)) -> Any:
         if place == "stream":
             return StreamingResponse(str(pay(session)) for _ in range(1))
         return pay(session) if place == "view" else tasks.add_task(pay, session)
 
     assert shop.post() == 200
-    assert is_locked_at_commit == [True] and not shop.cluster.lock("account").locked()
+    assert shop.was_held_at_commit == [True] and not shop.cluster.lock("account").locked()
     assert shop.balance() == 1
 
 
@@ -166,19 +165,116 @@ def test_a_lock_that_is_taken_after_the_response_is_kept_too(shop: Shop, place: 
 
 
 @pytest.mark.parametrize("second", ["account", "another"])
-def test_a_request_that_keeps_a_lock_from_after_its_response_is_refused_another(shop: Shop, second: str) -> None:
-    def pay_twice(session: Session) -> None:
+@pytest.mark.parametrize("has_middleware", [False, True])
+def test_a_request_can_take_locks_in_each_of_its_parts(shop: Shop, second: str, has_middleware: bool) -> None:
+    def pay_twice(session: Session = Depends(shop.session)) -> Session:
         for name in ("account", second):
-            with shop.cluster.lock(name):
+            with shop.cluster.lock(name, timeout=0):
                 pay(session)
+        return session
 
     @shop.app.post("/")
-    def view(tasks: BackgroundTasks, session: Session = Depends(shop.session)) -> None:
+    async def view(tasks: BackgroundTasks, session: Session = Depends(pay_twice)) -> None:
+        async with shop.cluster.lock("account", timeout=0):
+            pay(session)
         tasks.add_task(pay_twice, session)
 
-    with pytest.raises(UsageError, match="must keep lock 'account'"):
-        TestClient(shop.app).post("/")
-    assert shop.balance() == 0
+    if has_middleware:
+        shop.app.middleware("http")(pass_through)
+    assert (shop.post(), shop.balance()) == (200, 5)
+
+
+def test_the_tasks_of_a_request_wait_for_each_others_commits(shop: Shop) -> None:
+    @shop.app.post("/")
+    def view(session: Session = Depends(shop.session)) -> bool:
+        with shop.cluster.lock("account"):
+            pay(session)
+        return True
+
+    @shop.app.post("/sibling")
+    async def sibling(_: bool = Depends(view)) -> bool:
+        attempt = run_in_threadpool(shop.cluster.lock("account").acquire, blocking=False)
+        return await asyncio.create_task(attempt) is None
+
+    assert TestClient(shop.app).post("/sibling").json()
+
+
+@pytest.fixture
+def impatient_shop(engine: Engine) -> Iterator[Shop]:
+    with coordlib.local(transaction_timeout=0.2) as cluster:
+        yield Shop(cluster, engine)
+
+
+def compete(shop: Shop, timeout: float) -> bool:
+    """Wait for the lock as an unrelated caller, and return True if it was granted."""
+
+    def acquire() -> bool:
+        with shop.cluster.try_lock("account", timeout=timeout) as grant:
+            return bool(grant)
+
+    with ThreadPoolExecutor() as pool:
+        return pool.submit(acquire).result()
+
+
+@pytest.mark.parametrize("place", ["background task", "stream"])
+@pytest.mark.parametrize("has_middleware", [False, True])
+def test_no_lock_is_given_up_after_the_response_has_begun(
+    impatient_shop: Shop, place: str, has_middleware: bool
+) -> None:
+    shop = impatient_shop
+    has_responded = threading.Event()
+    results = []
+
+    def compete_late() -> str:
+        has_responded.wait(60)
+        results.append(compete(shop, 1))
+        return ""
+
+    @shop.app.post("/")
+    def view(tasks: BackgroundTasks, session: Session = Depends(shop.session)) -> Any:
+        with shop.cluster.lock("account"):
+            pay(session)
+        if place == "stream":
+            return StreamingResponse(compete_late() for _ in range(1))
+        return tasks.add_task(compete_late)
+
+    async def serve(scope: Any, receive: Any, send: Any) -> None:
+        async def send_and_note(message: Any) -> None:
+            await send(message)
+            has_responded.set()
+
+        await shop.app(scope, receive, send_and_note)
+
+    if has_middleware:
+        shop.app.middleware("http")(pass_through)
+    assert (TestClient(serve).post("/").status_code, results, shop.balance()) == (200, [False], 1)
+
+
+@pytest.mark.parametrize("place", ["view", "middleware"])
+@pytest.mark.parametrize("is_mounted", [False, True])
+def test_a_lock_that_is_given_up_before_the_response_fails_the_request(
+    impatient_shop: Shop, place: str, is_mounted: bool
+) -> None:
+    shop = impatient_shop
+    inner = FastAPI() if is_mounted else shop.app
+    results = []
+
+    @inner.post("/")
+    def view(session: Session = Depends(shop.session)) -> None:
+        with shop.cluster.lock("account"):
+            pay(session)
+        if place == "view":
+            results.append(compete(shop, 60))
+
+    @shop.app.middleware("http")
+    async def pause(request: Request, call_next: Any) -> Any:
+        response = await call_next(request)
+        results.append(await asyncio.to_thread(compete, shop, 60))
+        return response
+
+    if is_mounted:
+        shop.app.mount("/", inner)
+    assert (shop.post(), set(results), shop.balance()) == (500, {True}, 0)
 
 
 def test_a_write_at_the_end_of_a_dependency_keeps_the_lock(shop: Shop, lock: Any) -> None:
@@ -188,23 +284,6 @@ def test_a_write_at_the_end_of_a_dependency_keeps_the_lock(shop: Shop, lock: Any
 
     shop.app.post("/", dependencies=[Depends(pay_at_end)])(lambda: None)
     assert (shop.post(), shop.balance()) == (200, 1)
-
-
-def test_a_test_that_runs_requests_in_its_own_task_still_follows_the_rule(shop: Shop) -> None:
-    shop.app.middleware("http")(pass_through)
-    shop.app.post("/", dependencies=[Depends(shop.async_lock)])(lambda: None)
-    plain = FastAPI()
-    plain.post("/")(lambda: None)
-
-    async def main(app: FastAPI) -> None:
-        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://shop") as client:
-            await client.post("/")
-        with Session(shop.engine) as session, pytest.raises(UsageError, match="released before"):
-            async with shop.cluster.lock("account"):
-                pay(session)
-
-    asyncio.run(main(shop.app))
-    asyncio.run(main(plain))
 
 
 @pytest.mark.parametrize("is_joined", [False, True])
@@ -297,8 +376,8 @@ def test_a_view_reads_what_the_previous_holder_wrote_to_a_sequential_map(cluster
         assert TestClient(app).get("/").json() == 1
 
 
-def test_a_session_that_never_ends_does_not_keep_the_lock(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dependencies, "KEEP_SECONDS_MAX", 0.05)
+def test_a_session_that_outlives_its_request_does_not_keep_the_lock(impatient_shop: Shop) -> None:
+    shop = impatient_shop
     with Session(shop.engine) as session, TestClient(shop.app) as client:
         shop.app.post("/", dependencies=[Depends(shop.plain_lock)])(lambda: pay(session))
         client.post("/")
@@ -307,7 +386,10 @@ def test_a_session_that_never_ends_does_not_keep_the_lock(shop: Shop, monkeypatc
 
 @pytest.mark.slow
 @pytest.mark.parametrize("committer", ["earlier dependency", "later dependency", "middleware", "ASGI middleware"])
-def test_more_requests_than_threads_all_pay(shop: Shop, lock: Any, committer: str) -> None:
+@pytest.mark.parametrize("holder", ["plain_lock", "async_lock", "view"])
+def test_more_requests_than_threads_all_pay(shop: Shop, holder: str, committer: str) -> None:
+    lock = (lambda: None) if holder == "view" else getattr(shop, holder)
+
     def remember(request: Request, session: Session = Depends(shop.session)) -> None:
         request.state.session = session
 
@@ -322,8 +404,10 @@ def test_more_requests_than_threads_all_pay(shop: Shop, lock: Any, committer: st
     order = {"earlier dependency": [remember, lock], "later dependency": [lock, remember]}.get(committer, [lock])
 
     @shop.app.post("/", dependencies=[Depends(each) for each in order])
-    def view(request: Request) -> None:
-        pay(request.state.session)
+    def view(request: Request) -> int:
+        with shop.cluster.lock("account", timeout=60) if holder == "view" else nullcontext():
+            pay(request.state.session)
+        return 1  # FastAPI needs another thread to validate this
 
     async def post_all() -> None:
         app = commit_after_response if committer == "ASGI middleware" else shop.app
@@ -346,26 +430,32 @@ def test_more_requests_than_threads_all_pay(shop: Shop, lock: Any, committer: st
 @pytest.mark.slow
 def test_the_first_request_of_a_process_is_covered() -> None:
     program = """
-import coordlib, fastapi.testclient, functools, sqlalchemy
-from fastapi import Depends
+import coordlib, fastapi.testclient, functools, sqlalchemy, threading
+from fastapi import BackgroundTasks, Depends
 
 app = fastapi.FastAPI()
-get_cluster = functools.cache(coordlib.local)
+get_cluster = functools.cache(lambda: coordlib.local(transaction_timeout=0.2))
 
 def connect():
     with sqlalchemy.create_engine("sqlite://", connect_args={"check_same_thread": False}).begin() as connection:
         connection.exec_driver_sql("CREATE TABLE payment (cents INT)")
         yield connection
+    print("committed")
 
 def lock():
     with get_cluster().lock("account"):
         yield
 
+def compete():
+    rival = threading.Thread(target=lambda: print(get_cluster().lock("account").acquire(timeout=1)))
+    rival.start()
+    rival.join()
+
 @app.post("/")
-def pay(connection=Depends(connect), _=Depends(lock, scope="function")):
+def pay(tasks: BackgroundTasks, connection=Depends(connect), _=Depends(lock, scope="function")):
     connection.exec_driver_sql("INSERT INTO payment VALUES (1)")
+    tasks.add_task(compete)
 
 fastapi.testclient.TestClient(app).post("/")
 """
-    result = subprocess.run([sys.executable, "-c", program], check=False, capture_output=True, text=True, timeout=60)
-    assert "UsageError: lock 'account' was released before" in result.stderr
+    assert subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60) == "None\ncommitted\n"
