@@ -103,7 +103,7 @@ def kept_in(unit: WorkUnit | None) -> list[KeptLock]:
 def acquire_gen(request: Acquisition) -> OpGen[list[Acquisition]]:
     """Return the grants that together have the names of `request`. Those that the caller keeps are not requested."""
     spec = request.spec
-    # A task that has only inherited the unit waits for the commit, unless the owner has finished, as in `async_to_sync`.
+    # Another task of the same unit waits for the commit, unless the owner has finished, as after `async_to_sync`.
     callers = (_caller(), threading.current_thread())
     own = [kept for kept in kept_in(current_unit.get()) if kept.owner in callers or has_finished(kept.owner)]
     missing = set(spec.keys)
