@@ -86,7 +86,7 @@ def _locks_all_tables(text: str) -> bool:
     """Return True if each SELECT has a locking clause, because one covers neither subqueries nor what OF leaves out."""
     *clauses, tail = _LOCKING.split(text)
     outermost, *subqueries = _SUBQUERY.split(text.lstrip("( ")) if text.count("select") > 1 else [text]
-    only_wraps = ")" in tail and subqueries and not _reads_table(outermost.rstrip())  # as in order to count the rows
+    only_wraps = ")" in tail and subqueries and not _reads_table(outermost.rstrip())  # as `count()` does
     needed = len(subqueries) if only_wraps else len(subqueries) + 1
     return len(clauses) >= needed and not (" of " in text and _LOCKS_SOME_TABLES.search(text))
 

@@ -39,7 +39,7 @@ class AsyncLock(LockBase, AsyncBlock):
         """Release the lock that the calling task acquired. See `Lock.release`."""
         error = sys.exception()
         try:
-            await self._node.arun(self._release_gen(wait, error), "locks.release", self.name)
+            await self._node.arun(self._release_gen(wait), "locks.release", self.name)
         except ClusterClosed as closed:
             self._handle_release_after_close(closed, error)
 

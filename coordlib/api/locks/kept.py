@@ -11,7 +11,6 @@ The first would let the next holder miss the rows, and the second would roll bac
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections.abc import Callable
@@ -23,7 +22,7 @@ from coordlib.api.base import Node
 from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.inspection import info_gen
 from coordlib.api.locks.rows import WatchedTransaction, WorkUnit, current_unit, mutex, open_writers, writers_that_need
-from coordlib.api.owners import Owner, current_owner, has_finished
+from coordlib.api.owners import Owner, can_run, current_owner
 from coordlib.api.routing import index_of, root_of
 from coordlib.errors import CoordError, LockCancelled, QuotaExceeded
 from coordlib.operations.request import OpGen, Success, Together
@@ -31,8 +30,6 @@ from coordlib.system.fork import PerProcess
 from coordlib.system.threads import DaemonThread, may_wait
 
 __all__ = ["acquire_gen", "end", "keep", "kept_in", "release_all_gen", "waiting_task"]
-
-log = logging.getLogger("coordlib")
 
 KEPT_MAX: Final = 1000
 """The number of locks that one caller's transactions may keep. The whole process has a quota of 4,096."""
@@ -103,9 +100,9 @@ def kept_in(unit: WorkUnit | None) -> list[KeptLock]:
 def acquire_gen(request: Acquisition) -> OpGen[list[Acquisition]]:
     """Return the grants that together have the names of `request`. Those that the caller keeps are not requested."""
     spec = request.spec
-    # Another task of the same unit waits for the commit, unless the owner has finished, as after `async_to_sync`.
+    # Another task of the same unit waits for the commit, unless the owner's loop is gone, as after `async_to_sync`.
     callers = (_caller(), threading.current_thread())
-    own = [kept for kept in kept_in(current_unit.get()) if kept.owner in callers or has_finished(kept.owner)]
+    own = [kept for kept in kept_in(current_unit.get()) if kept.owner in callers or not can_run(kept.owner)]
     missing = set(spec.keys)
     grants = []
     for kept in own:
@@ -134,12 +131,7 @@ def acquire_gen(request: Acquisition) -> OpGen[list[Acquisition]]:
 
 
 def end(transaction: WatchedTransaction, run: Callable[[Node, OpGen[None]], None] | None = None) -> None:
-    """
-    Record that a transaction has ended, release the locks that only it needed, and wait for the cluster.
-
-    Args:
-        run: Runs an operation on a node. The default blocks the current thread.
-    """
+    """Release the locks that only a finished transaction needed, and wait for that with `run`, or by blocking."""
     with mutex.get():
         transaction.forget_all()
         unused = [lock for lock in transaction.kept if not open_writers(lock) and _drop(lock)]
@@ -199,6 +191,4 @@ def _give_up_if_wanted(kept: KeptLock) -> bool:
     lock.abandon()
     if kept.request is not None:
         kept.request.cancel()  # so that the transaction rolls back, and frees the rows that the waiter needs
-    message = "lock %r was given up for a waiter, because the database transaction that kept it had stopped writing"
-    log.warning(message, lock.name, extra={"event": "lock.given-up", "lock": lock.name})
     return True

@@ -251,13 +251,9 @@ class LockBase:
         """
         return caller not in self._callers or owner is None or has_finished(owner)
 
-    def _release_gen(self, wait: bool, error: BaseException | None) -> OpGen[None]:
-        """
-        End one hold for `release()`. If another thread ends the preferred hold first, try the next one.
-
-        Args:
-            error: The exception that the caller is handling, as in a `finally` clause.
-        """
+    def _release_gen(self, wait: bool) -> OpGen[None]:
+        """End one hold for `release()`. If another thread ends the preferred hold first, try the next one."""
+        error = sys.exception()  # as in a `finally` clause
         for hold in self._releasable_holds(current_owner()):
             try:
                 is_released = yield from hold.release_gen(wait=wait)
@@ -482,7 +478,7 @@ class Lock(LockBase):
         """
         error = sys.exception()
         try:
-            self._node.run(self._release_gen(wait, error), "locks.release", self.name)
+            self._node.run(self._release_gen(wait), "locks.release", self.name)
         except ClusterClosed as closed:
             self._handle_release_after_close(closed, error)
 

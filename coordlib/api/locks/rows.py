@@ -24,7 +24,6 @@ from __future__ import annotations
 
 import re
 import threading
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, MutableMapping, Sequence
 from contextvars import ContextVar
 from typing import Any, Final
@@ -132,7 +131,7 @@ def writers_that_need(lock: Acquisition) -> list[WatchedTransaction]:
     return open_writers(lock)
 
 
-class WatchedTransaction(ABC):
+class WatchedTransaction:
     """
     The locks under which one transaction of an ORM has written.
 
@@ -152,10 +151,6 @@ class WatchedTransaction(ABC):
         self.kept: set[Acquisition] = set()
         self._written: dict[Acquisition, Owner] = {}  # with the thread or task that wrote first
 
-    @abstractmethod
-    def describe(self) -> str:
-        """Name the transaction, in words that can follow "before"."""
-
     @property
     def has_writes(self) -> bool:
         return bool(self._written)
@@ -170,20 +165,28 @@ class WatchedTransaction(ABC):
         return writer is not None and not _runs_in_background(writer, lock)
 
     def note_write(self, locks: Sequence[Acquisition]) -> None:
-        """Record a write under `locks`, or raise `UsageError` if another session has uncommitted writes under one."""
+        """Record a write under `locks`, or raise like `refuse_second_session`."""
         self.written_moment = next(moments)
-        for lock in locks:
-            if lock in self._written:
-                continue
-            sessions = {writer.session for writer in open_writers(lock) if lock in writer.kept}
-            if sessions and self.session not in sessions:
-                self.refusal = (
-                    f"{self.describe()} cannot write under lock {lock.name!r}, because another session has not "
-                    "committed what it wrote in an earlier block of that lock. Commit that session first"
-                )
-                raise UsageError(self.refusal)
+        new = [lock for lock in locks if lock not in self._written]
+        self.refuse_second_session(new)
+        for lock in new:
             self._written[lock] = current_owner()
             _writers.setdefault(lock, WeakSet()).add(self)
+
+    def refuse_second_session(self, locks: Sequence[Acquisition]) -> None:
+        """Raise `UsageError` if one of `locks` is being kept for another session, whose writes this one cannot see."""
+        for problem in filter(None, map(self._describe_second_session, locks)):
+            self.refusal = problem
+            raise UsageError(problem)
+
+    def _describe_second_session(self, lock: Acquisition) -> str:
+        sessions = {writer.session for writer in open_writers(lock) if lock in writer.kept}
+        if not sessions or self.session in sessions:
+            return ""
+        return (
+            f"this write under lock {lock.name!r} is refused, because another session had not committed what it wrote "
+            "in an earlier block of that lock. Commit that session first"
+        )
 
     def forget(self, lock: Acquisition) -> None:
         self._written.pop(lock, None)
@@ -200,19 +203,19 @@ class WatchedTransaction(ABC):
                 raise UsageError(self._describe_early_release(lock), lock=lock.name)
             lock.ensure_held()
 
-    def check_flush(self, lock: Acquisition) -> None:  # noqa: B027
+    def check_flush(self, lock: Acquisition) -> None:
         """Raise `UsageError` if there are unflushed changes under `lock`, and flushing them would be refused."""
 
     def _describe_early_release(self, lock: Acquisition) -> str:
-        advice = "Commit inside the lock's block"  # after an interrupt, or in a session that looked like a test's
+        advice = "Put the lock around the whole transaction"  # after an interrupt, or if it looked like a test's
         if lock in self.kept:
             advice = (
                 "Another caller was waiting, and the transaction had written nothing for transaction_timeout. Commit "
                 "sooner, take locks in a fixed order and before any row locks, or raise that setting"
             )
         return (
-            f"lock {lock.name!r} was released before {self.describe()} had committed the changes made under it, so "
-            f"that transaction can only roll back. {advice}. If the lock protects no rows, pass protects_rows=False"
+            f"lock {lock.name!r} was released before the changes made under it were committed, so their transaction "
+            f"can only roll back. {advice}. If the lock protects no rows, pass protects_rows=False"
         )
 
 
@@ -266,9 +269,9 @@ class WatchedStatements(WatchedTransaction):
         if self._snapshot is not None and unit is not None and self._snapshot[0] < unit.moment:
             self._snapshot = None
 
-    def begin_commit(self, execute: Callable[[str], object]) -> None:
+    def begin_commit(self, execute: Callable[[str], object] | None = None) -> None:
         """Raise like `check_commit`, or else keep the locks from being given up while the commit runs."""
-        if self._dialect is Dialect.POSTGRESQL and not all(lock.holds for lock in self._written):
+        if execute and self._dialect is Dialect.POSTGRESQL and not all(lock.holds for lock in self._written):
             # A deferred constraint can wait for a row that one of the lock's waiters has locked. That deadlock could
             # not be broken during the COMMIT, so check the constraints first.
             execute("SET CONSTRAINTS ALL IMMEDIATE")
@@ -281,11 +284,11 @@ class WatchedStatements(WatchedTransaction):
         Record a statement that is about to run under `locks`, or raise like `check_commit` if it must not run.
 
         Args:
-            ask: Runs a statement in this transaction, and returns its row.
+            ask: Runs a query in this transaction, and returns its row.
         """
         word = first_word(text)
         if word in ("commit", "end"):
-            self.begin_commit(ask)
+            self.begin_commit()
         self.is_ending = ends_transaction(text, word, self._dialect)
         self._is_writing = False
         self._first_write_under = ()
@@ -300,7 +303,8 @@ class WatchedStatements(WatchedTransaction):
         if locks and locks[-1] not in self._read_under:  # a transaction that never ends must not collect every lock
             self._read_under = {lock: problem for lock, problem in self._read_under.items() if lock.holds}
         for lock in locks:
-            self._read_under.setdefault(lock, "")
+            if lock not in self._read_under:  # the other session may commit between this read and our write
+                self._read_under[lock] = self._describe_second_session(lock)
             if self._snapshot is None or lock.granted_moment < self._snapshot[0]:
                 if lock in self.shared_reads and (word in QUERY_STARTS or reads_snapshot(text, word, self._dialect)):
                     self.shared_reads.pop(lock, None)
@@ -377,7 +381,7 @@ class WatchedStatements(WatchedTransaction):
     def _describe_stale_read(self, lock: Acquisition, snapshot: Snapshot) -> str:
         statement = "an earlier statement" if snapshot is UNSEEN else self._quote(snapshot[1])
         return (
-            f"{self.describe()} has read under lock {lock.name!r} from a snapshot that {statement} took before the "
+            f"a transaction has read under lock {lock.name!r} from a snapshot that {statement} took before the "
             "lock was acquired. It may have missed the previous holder's changes, so this write is refused, and its "
             "transaction can only roll back. Take the lock before that statement, commit or roll back at the start of "
             "the lock's block, or use the isolation level READ COMMITTED. If this lock protects no rows, create it "

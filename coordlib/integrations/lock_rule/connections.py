@@ -27,10 +27,12 @@ from coordlib.databases.sqlalchemy.catalogue import SQLALCHEMY
 from coordlib.errors import CoordError, UsageError
 from coordlib.patches import Function, PatchSet, PrivateName, When
 from coordlib.sql.lexer import Dialect
+from coordlib.sql.snapshots import first_word
+from coordlib.sql.vocabulary import ROW_CHANGES
 
 # isort: split
 from sqlalchemy import event
-from sqlalchemy.engine import Connection, Engine, ExceptionContext, RootTransaction
+from sqlalchemy.engine import Connection, Engine, ExceptionContext, RootTransaction, TwoPhaseTransaction
 from sqlalchemy.util import await_only
 
 __all__ = [
@@ -80,15 +82,9 @@ class _Transaction(WatchedStatements):
 
     def __init__(self, connection: Connection, snapshot: Snapshot | None) -> None:
         super().__init__(getattr(connection, SESSION, id(connection)), Dialect.named(connection.dialect.name), snapshot)
-        self._engine = connection.engine
 
     def may_commit(self, lock: Acquisition) -> bool:
         return self.joined is None and super().may_commit(lock)
-
-    def describe(self) -> str:
-        engine = self._engine  # the rest of its URL may have secrets
-        name = f"{engine.name} database {engine.url.database!r}" if engine.url.database else f"a {engine.name} database"
-        return f"the SQLAlchemy session or connection for {name}"
 
 
 def is_awaited() -> bool:
@@ -171,6 +167,8 @@ def _note_statement(cursor: Any, sql: str, parameters: object, context: Any) -> 
         return
     locks = [lock for lock in row_locks(real.used_locks) if lock not in ignored_locks.get()]
     if locks and not _commits_later(connection):
+        if first_word(sql) in ROW_CHANGES and not takes_part(connection):
+            real.refuse_second_session(locks)
         locks = []
     ask = partial(_ask, connection)
     if real.joined is None:
@@ -223,7 +221,7 @@ def _note_end(connection: Connection) -> None:
 def _ask(connection: Connection, query: str) -> Sequence[object]:
     with closing(connection.connection.cursor()) as cursor:  # the statement's own may be a server-side cursor
         cursor.execute(query)
-        row: Sequence[object] = cursor.fetchall()[0] if cursor.description else ()
+        row: Sequence[object] = cursor.fetchall()[0]
         return row
 
 
@@ -266,7 +264,8 @@ def _wrap_commit(commit: Function) -> Function:
         real = getattr(root.connection, _WATCHED, None)
         if root.is_active and type(real) is _Transaction:
             try:
-                real.begin_commit(root.connection.exec_driver_sql)
+                # A prepared transaction has checked its constraints, and must run no further statement.
+                real.begin_commit(None if isinstance(root, TwoPhaseTransaction) else root.connection.exec_driver_sql)
             except CoordError:
                 # As after any failed commit, the application or its `with` block still has to end the transaction.
                 with suppress(Exception):

@@ -7,8 +7,9 @@ each container is copied when it is loaded or flushed, even outside locks, and t
 
 from __future__ import annotations
 
+import marshal
 import pickle
-from collections.abc import Collection, Hashable, Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
@@ -30,7 +31,7 @@ class Container(NamedTuple):
     The value of a column, which the application may change in place.
 
     Attributes:
-        original: The pickled value as the database last had it, or None if it was loaded before the ORM was watched.
+        original: The serialised value as the database last had it, or None if it was loaded before the ORM was watched.
         replaced: The container that a refresh has replaced with this one. The application may still refer to it.
     """
 
@@ -40,16 +41,23 @@ class Container(NamedTuple):
 
     def differs_from(self, value: object) -> bool:
         """Return True if `value` is known to differ from the original."""
-        if self.original is None or _pickled(value) == self.original:
+        if self.original is None or _dump(value) == self.original:
             return False
-        return not _is_equal(value, pickle.loads(self.original))
+        load = pickle.loads if self.original.startswith(pickle.PROTO) else marshal.loads
+        return not _is_equal(value, load(self.original))
 
 
-def _pickled(value: object) -> bytes | None:
+def _dump(value: Any) -> bytes | None:
     try:
-        return pickle.dumps(value)  # many times faster than `deepcopy`
-    except Exception:
-        return None
+        return marshal.dumps(value)  # twice as fast as pickle, but only for built-in types
+    except ValueError:
+        with suppress(Exception):
+            return pickle.dumps(value)
+    return None
+
+
+def _is_mutable(value: object) -> bool:
+    return type(value).__hash__ in (None, object.__hash__)
 
 
 def _is_equal(one: object, other: object) -> bool:
@@ -77,8 +85,8 @@ def note_load(state: InstanceState[Any], names: Iterable[str]) -> None:
     values = state.dict
     for name in names:
         value = values.get(name)
-        if type(value).__hash__ is None and (name not in copies or copies[name].value is not value):
-            copies[name] = Container(value, _pickled(value))
+        if _is_mutable(value) and (name not in copies or copies[name].value is not value):
+            copies[name] = Container(value, _dump(value))
 
 
 def find(state: InstanceState[Any], names: Collection[str]) -> dict[str, Container]:
@@ -87,7 +95,7 @@ def find(state: InstanceState[Any], names: Collection[str]) -> dict[str, Contain
     return {
         name: copies[name] if name in copies and copies[name].value is value else Container(value, None)
         for name, value in state.dict.items()
-        if name in names and not isinstance(value, Hashable)
+        if name in names and _is_mutable(value)
     }
 
 
@@ -96,7 +104,7 @@ def merge(state: InstanceState[Any], earlier: dict[str, Container]) -> UsageErro
     copies = vars(state).setdefault(_COPIES, {})
     error = None
     for name, old in earlier.items():
-        new = Container(state.dict.get(name), _pickled(state.dict.get(name)))
+        new = Container(state.dict.get(name), _dump(state.dict.get(name)))
         if _is_equal(old.value, new.value):
             new = old._replace(original=new.original)
         elif not old.differs_from(old.value):
@@ -117,6 +125,8 @@ def note_flush(session: Session, flush: UOWTransaction) -> None:
         if not names:
             continue
         for name, new in find(state, state.committed_state.keys() & names).items():
+            if not state.attrs[name].history.has_changes():
+                continue  # it was only assigned to itself
             old = new.replaced
             # Without an original, the only sign is that the application has flagged a value that it has not changed.
             if old is not None and (old.differs_from(old.value) if old.original else not new.differs_from(new.value)):

@@ -45,15 +45,11 @@ class _Transaction(WatchedStatements):
     def __init__(self, db: Any, snapshot: Snapshot | None) -> None:
         super().__init__(threading.get_ident(), Dialect.named(db.vendor), snapshot)
         self._db = proxy(db)
-        self._alias = db.alias
         self._driver_connection = db.connection
 
     @property
     def is_open(self) -> bool:
         return getattr(self._db, _WATCHED) is self and self._db.connection is self._driver_connection
-
-    def describe(self) -> str:
-        return f"the transaction of Django's database {self._alias!r}"
 
 
 class _BlockInTest(_Transaction):

@@ -93,7 +93,6 @@ def _add_to_waiting_task(scope: Any, hold: Hold, unit: WorkUnit) -> None:
     if len(candidates) != 1 or task is None:
         return
     task.get_context().run(current_unit.set, unit)
-    loop_acquisitions.setdefault(task.get_loop(), WeakSet()).add(hold.acquisition)  # its release needs this loop
     if hold.is_open:
         _shared_holds.add(hold)
         task.get_context().run(lambda: hold_references.set((*map(ref, context_holds()), ref(hold))))
@@ -153,6 +152,8 @@ def _note_and_send(unit: WorkUnit, send: Function, message: Any) -> Any:
     if message["type"] == "http.response.start":
         with mutex.get():
             unit.is_responding = True
+        if unit.writers and (loop := running_loop()):  # their commits need this loop, so a blocking wait would not end
+            loop_acquisitions.setdefault(loop, WeakSet()).update(kept.lock for kept in kept_in(unit))
         if message["status"] < 400:
             _check_kept(unit)  # again, because a middleware may have been slow
     return send(message)

@@ -38,7 +38,7 @@ PATCHES: Final = PatchSet(SQLALCHEMY, When.LOCKS)
 _patch: Final = partial(PATCHES.wrapper, is_essential=False)
 
 PARAMETERS_MAX: Final = 10_000
-"""The number of values of primary keys in one further query. The drivers have limits too."""
+"""The maximum number of key values in one further query, which is below the limits of the drivers."""
 
 _LOADED: Final = "coordlib_freshness"  # the attribute of an `InstanceState` that has the `_Freshness` of its last load
 
@@ -53,7 +53,7 @@ class _Freshness(NamedTuple):
 def install() -> None:
     PATCHES.install()
     event.listen(Session, "after_flush", containers.note_flush)
-    event.listen(Session, "pending_to_persistent", lambda _, state: _note_load(state, _freshness()), raw=True)
+    event.listen(Session, "pending_to_persistent", lambda _, state: setattr(state, _LOADED, _freshness()), raw=True)
 
 
 def _freshness() -> _Freshness | None:
@@ -63,11 +63,6 @@ def _freshness() -> _Freshness | None:
         return None
     is_stale = bool(stale_reads) and any(lock in stale_reads for lock in locks)
     return _Freshness(max(lock.granted_moment for lock in locks), is_stale)
-
-
-def _note_load(state: InstanceState[Any], now: _Freshness | None) -> None:
-    if now is not None:
-        setattr(state, _LOADED, now)
 
 
 def _is_old(state: InstanceState[Any], now: _Freshness | None) -> bool:
@@ -110,7 +105,7 @@ def _wrap_processor(make_processor: Function) -> Function:
             return process
         if state := options.get("refresh_state"):  # `refresh()`, or the access to an expired or deferred column
             if state.key is not None and not _columns_to_refresh(context.session, state):
-                _note_load(state, now)
+                setattr(state, _LOADED, now)
             return process
         key_of = result._tuple_getter([adapter.columns[each] if adapter else each for each in mapper.primary_key])
 
@@ -119,10 +114,10 @@ def _wrap_processor(make_processor: Function) -> Function:
             existing = context.session.identity_map.get(key)
             if existing is not None and not context.populate_existing and _is_old(instance_state(existing), now):
                 context.post_load_paths.setdefault(_Refresh, _Refresh(result.context)).expire(context.session, existing)
-                _note_load(instance_state(existing), now)  # first, because the row may contain this object again
+                setattr(instance_state(existing), _LOADED, now)  # first, as the row may contain this object again
             instance = process(row)
             if instance is not None and (existing is None or context.populate_existing):
-                _note_load(instance_state(instance), now)
+                setattr(instance_state(instance), _LOADED, now)
             return instance
 
         return process_and_refresh

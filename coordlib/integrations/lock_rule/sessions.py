@@ -102,9 +102,6 @@ class _Changes(WatchedTransaction):
         if problem := stale_reads.get(lock):
             raise UsageError(problem)
 
-    def describe(self) -> str:
-        return "the SQLAlchemy session"
-
 
 def _identity_of(session: Session) -> int:
     bind = session.bind

@@ -27,6 +27,18 @@ class JSONText(TypeDecorator[Any]):
         return json.loads(value)
 
 
+class Numbers(list[int]):
+    __hash__ = object.__hash__
+
+
+class Converted(TypeDecorator[Any]):
+    impl = JSONB
+    cache_ok = True
+
+    def process_result_value(self, value: Any, dialect: object) -> Numbers:
+        return Numbers(value)
+
+
 class Base(DeclarativeBase):
     pass
 
@@ -39,9 +51,10 @@ class Team(Base):
     array: Mapped[list[int]] = mapped_column(ARRAY(Integer), default=list)
     text: Mapped[list[int]] = mapped_column(JSONText, default=list)
     pickled: Mapped[list[int]] = mapped_column(PickleType, default=list)
+    converted: Mapped[Numbers] = mapped_column(Converted, default=Numbers)
 
 
-pytestmark = pytest.mark.parametrize("column", ["plain", "deferred", "array", "text", "pickled"])
+pytestmark = pytest.mark.parametrize("column", ["plain", "deferred", "array", "text", "pickled", "converted"])
 
 
 @pytest.fixture
@@ -95,6 +108,17 @@ def test_a_change_survives_the_queries_before_it_is_flagged(
         with cluster.lock("team"):
             query(session)
     assert commit(session, team, column) == [1, 2]
+
+
+def test_a_change_survives_the_autoflush_of_an_assignment_to_itself(
+    cluster: Cluster, session: Session, team: Team, column: str
+) -> None:
+    value = getattr(team, column)
+    with cluster.lock("team"):
+        value.append(1)
+        setattr(team, column, value)
+        query(session)
+        assert commit(session, team, column) == [1]
 
 
 def test_an_unchanged_value_is_refreshed_again_after_a_flush(

@@ -73,7 +73,7 @@ def held(cluster: Cluster) -> str:
 
 @pytest.mark.parametrize("is_flushed", [False, True])
 def test_an_idle_transaction_gives_way_to_a_waiter(
-    impatient: Cluster, postgres: Postgres, session: Session, is_flushed: bool, caplog: pytest.LogCaptureFixture
+    impatient: Cluster, postgres: Postgres, session: Session, is_flushed: bool
 ) -> None:
     with impatient.lock("a"):
         write(session) if is_flushed else session.add(Order(name="a"))
@@ -81,7 +81,6 @@ def test_an_idle_transaction_gives_way_to_a_waiter(
     with pytest.raises(UsageError, match=GIVEN_UP):
         session.commit()
     assert postgres.rows() == []
-    until(lambda: "given up for a waiter" in caplog.text)
 
 
 def test_only_the_locks_with_waiters_are_given_up(impatient: Cluster, session: Session) -> None:

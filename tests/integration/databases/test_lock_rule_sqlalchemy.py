@@ -138,13 +138,50 @@ def test_a_second_session_cannot_write_under_a_kept_lock(
     with Session(engine) as one, Session(engine) as other:
         with cluster.lock("a"):
             WRITES[first](one, Order())
-        with refused("another session has not committed"), cluster.lock("a"):
+        with refused("another session had not committed"), cluster.lock("a"):
             WRITES[second](other, Order())
         with refused("another session"):
             other.commit()
         save(other, "outside the lock")
         one.commit()
         assert rows(one) == ["new", "outside the lock"]
+
+
+@on_postgresql
+@pytest.mark.parametrize("write", ["add", "text"])
+def test_a_second_session_cannot_write_after_reading_under_a_kept_lock(
+    cluster: coordlib.Cluster, engine: Engine, write: str
+) -> None:
+    """A thread pool can run an unrelated job between the block and the commit of another."""
+    with Session(engine) as one, Session(engine) as other:
+        with cluster.lock("a"):
+            one.add(Order(name="first"))
+        with refused("another session"), other.begin(), cluster.lock("a"):
+            assert not other.scalars(READ).all()
+            one.commit()
+            WRITES[write](other, Order())
+        assert rows(one) == ["first"]
+
+
+@on_postgresql
+def test_a_connection_in_autocommit_mode_is_a_second_session(cluster: coordlib.Cluster, engine: Engine) -> None:
+    with Session(engine) as session, engine.execution_options(isolation_level="AUTOCOMMIT").connect() as other:
+        with cluster.lock("a"):
+            session.add(Order(name="first"))
+        with refused("another session"), cluster.lock("a"):
+            other.execute(insert(Order).values(name="second"))
+
+
+@on_servers
+def test_a_session_with_two_phases_keeps_the_lock(cluster: coordlib.Cluster, engine: Engine) -> None:
+    with Session(engine, twophase=True) as session:
+        with cluster.lock("a"):
+            session.add(Order(name="a"))
+        assert is_held(cluster)
+        session.commit()
+        assert not is_held(cluster)
+    with Session(engine) as session:
+        assert rows(session) == ["a"]
 
 
 @on_postgresql
@@ -261,7 +298,7 @@ def test_a_listener_may_release_the_lock_after_the_commit(cluster: coordlib.Clus
 def test_a_tests_transaction_is_exempt_only_if_it_never_commits(
     cluster: coordlib.Cluster, engine: Engine, mode: Any
 ) -> None:
-    with refused("'a' was released before.*Commit inside"), engine.begin() as connection:
+    with refused("'a' was released before.*around the whole transaction"), engine.begin() as connection:
         for name in "xy":
             with cluster.lock("a"), Session(connection, join_transaction_mode=mode) as session:
                 save(session, name)

@@ -184,19 +184,19 @@ def test_a_request_can_take_locks_in_each_of_its_parts(shop: Shop, second: str, 
     assert (shop.post(), shop.balance()) == (200, 5)
 
 
-def test_the_tasks_of_a_request_wait_for_each_others_commits(shop: Shop) -> None:
-    @shop.app.post("/")
-    def view(session: Session = Depends(shop.session)) -> bool:
-        with shop.cluster.lock("account"):
+@pytest.mark.parametrize("is_shielded", [False, True])
+def test_the_tasks_of_a_request_wait_for_each_others_commits(shop: Shop, is_shielded: bool) -> None:
+    async def pay_under_lock(session: Session) -> None:
+        async with shop.cluster.lock("account"):
             pay(session)
-        return True
 
-    @shop.app.post("/sibling")
-    async def sibling(_: bool = Depends(view)) -> bool:
+    @shop.app.post("/")
+    async def view(session: Session = Depends(shop.session)) -> bool:
+        await (asyncio.shield(pay_under_lock(session)) if is_shielded else pay_under_lock(session))
         attempt = run_in_threadpool(shop.cluster.lock("account").acquire, blocking=False)
         return await asyncio.create_task(attempt) is None
 
-    assert TestClient(shop.app).post("/sibling").json()
+    assert TestClient(shop.app).post("/").json()
 
 
 @pytest.fixture
@@ -250,6 +250,23 @@ def test_no_lock_is_given_up_after_the_response_has_begun(
     assert (TestClient(serve).post("/").status_code, results, shop.balance()) == (200, [False], 1)
 
 
+def test_a_wait_that_would_block_the_loop_before_a_late_commit_is_refused(shop: Shop) -> None:
+    async def block_the_loop() -> None:
+        with pytest.raises(coordlib.UsageError, match="block the event loop"):
+            shop.cluster.lock("account").acquire()
+
+    async def run_another_request() -> None:
+        await asyncio.create_task(block_the_loop())
+
+    @shop.app.post("/")
+    def view(tasks: BackgroundTasks, session: Session = Depends(shop.session)) -> None:
+        with shop.cluster.lock("account"):
+            pay(session)
+        tasks.add_task(run_another_request)
+
+    assert (shop.post(), shop.balance()) == (200, 1)
+
+
 @pytest.mark.parametrize("place", ["view", "middleware"])
 @pytest.mark.parametrize("is_mounted", [False, True])
 def test_a_lock_that_is_given_up_before_the_response_fails_the_request(
@@ -259,10 +276,13 @@ def test_a_lock_that_is_given_up_before_the_response_fails_the_request(
     inner = FastAPI() if is_mounted else shop.app
     results = []
 
+    has_finished = threading.Event()
+
     @inner.post("/")
-    def view(session: Session = Depends(shop.session)) -> None:
+    def view(tasks: BackgroundTasks, session: Session = Depends(shop.session)) -> None:
         with shop.cluster.lock("account"):
             pay(session)
+        tasks.add_task(has_finished.wait, 60)  # delays the commit, which would otherwise race with the middleware
         if place == "view":
             results.append(compete(shop, 60))
 
@@ -270,6 +290,7 @@ def test_a_lock_that_is_given_up_before_the_response_fails_the_request(
     async def pause(request: Request, call_next: Any) -> Any:
         response = await call_next(request)
         results.append(await asyncio.to_thread(compete, shop, 60))
+        has_finished.set()
         return response
 
     if is_mounted:
