@@ -9,7 +9,6 @@ Three kinds of objects take part. The last two are defined in the modules `acqui
   last hold has ended.
 
 Inside a transaction, the release is put off until the transaction has finished. The transaction is the lock's *keeper*.
-The same happens if an ORM's transaction has written under the lock (see `rows`).
 
 Entering a block runs `Lock.__enter__`, `LockBase._acquire_gen` and `Acquisition.acquire_gen`. Leaving it runs
 `Lock.__exit__`, `Hold.release_gen` and `Acquisition.release_gen`. The methods named `..._gen` are generators that yield
