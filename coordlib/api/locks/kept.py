@@ -36,7 +36,7 @@ KEPT_MAX: Final = 1000
 
 POLL_SECONDS: Final = 0.1
 
-waiting_task: Final = ContextVar["Owner | None"]("coordlib_waiting_task", default=None)
+waiting_task: Final[ContextVar[Owner | None]] = ContextVar("coordlib_waiting_task", default=None)
 """The task that is waiting for the current worker thread, if that is known."""
 
 
@@ -50,7 +50,7 @@ class KeptLock:
     def __init__(self, lock: Acquisition, unit: WorkUnit) -> None:
         self.lock = lock
         self.unit = unit
-        self.owner = _caller()
+        self.owner = waiting_task.get() or current_owner()
         self.request: Acquisition | None = None  # the owner's latest request for a lock
         self._written_moment = -1
         self._idle_since_ms = 0
@@ -72,10 +72,6 @@ class KeptLock:
 
 _kept: Final = PerProcess(dict[Acquisition, KeptLock])
 _is_watching: Final = PerProcess(threading.Event)
-
-
-def _caller() -> Owner:
-    return waiting_task.get() or current_owner()
 
 
 def keep(lock: Acquisition, unit: WorkUnit) -> None:
@@ -101,7 +97,7 @@ def acquire_gen(request: Acquisition) -> OpGen[list[Acquisition]]:
     """Return the grants that together have the names of `request`. Those that the caller keeps are not requested."""
     spec = request.spec
     # Another task of the same unit waits for the commit, unless the owner's loop is gone, as after `async_to_sync`.
-    callers = (_caller(), threading.current_thread())
+    callers = (waiting_task.get() or current_owner(), threading.current_thread())
     own = [kept for kept in kept_in(current_unit.get()) if kept.owner in callers or not can_run(kept.owner)]
     missing = set(spec.keys)
     grants = []

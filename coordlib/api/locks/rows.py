@@ -17,7 +17,6 @@ The guide to locks lists the main limits of the rule. These are the finer points
 * PostgreSQL also has a snapshot at SERIALIZABLE, and any query takes it. If a transaction began before the lock and
   reads under it, we ask the server for its isolation level, in one round trip. A transaction that was open before its
   ORM was patched is assumed to have a snapshot.
-* Under pytest, an application with `dependency_overrides` keeps no lock beyond the request, as it may never commit.
 """
 
 from __future__ import annotations
@@ -71,6 +70,7 @@ UNSEEN: Final[Snapshot] = (-1, "")
 """The snapshot that a transaction is assumed to have if it began before coordlib watched its ORM."""
 
 _writers: Final[WeakKeyDictionary[Acquisition, WeakSet[WatchedTransaction]]] = WeakKeyDictionary()
+_reserved: Final[WeakKeyDictionary[Acquisition, set[int]]] = WeakKeyDictionary()  # see `_check_session`
 
 stale_reads: Final[WeakKeyDictionary[Acquisition, str]] = WeakKeyDictionary()
 """The locks whose latest read was stale, each with the error message for a write."""
@@ -175,14 +175,16 @@ class WatchedTransaction:
 
     def refuse_second_session(self, locks: Sequence[Acquisition]) -> None:
         """Raise `UsageError` if one of `locks` is being kept for another session, whose writes this one cannot see."""
-        for problem in filter(None, map(self._describe_second_session, locks)):
+        for problem in filter(None, map(self._check_session, locks)):
             self.refusal = problem
             raise UsageError(problem)
 
-    def _describe_second_session(self, lock: Acquisition) -> str:
-        sessions = {writer.session for writer in open_writers(lock) if lock in writer.kept}
+    def _check_session(self, lock: Acquisition) -> str:
+        """Return the error message for a write if the lock was kept for other sessions, and reserve it for them."""
+        sessions = _reserved.get(lock) or {writer.session for writer in open_writers(lock) if lock in writer.kept}
         if not sessions or self.session in sessions:
             return ""
+        _reserved[lock] = sessions  # even after their commit, because the caller may have read the old rows by then
         return (
             f"this write under lock {lock.name!r} is refused, because another session had not committed what it wrote "
             "in an earlier block of that lock. Commit that session first"
@@ -303,8 +305,8 @@ class WatchedStatements(WatchedTransaction):
         if locks and locks[-1] not in self._read_under:  # a transaction that never ends must not collect every lock
             self._read_under = {lock: problem for lock, problem in self._read_under.items() if lock.holds}
         for lock in locks:
-            if lock not in self._read_under:  # the other session may commit between this read and our write
-                self._read_under[lock] = self._describe_second_session(lock)
+            if lock not in self._read_under:
+                self._read_under[lock] = self._check_session(lock)
             if self._snapshot is None or lock.granted_moment < self._snapshot[0]:
                 if lock in self.shared_reads and (word in QUERY_STARTS or reads_snapshot(text, word, self._dialect)):
                     self.shared_reads.pop(lock, None)

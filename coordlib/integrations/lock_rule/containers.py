@@ -44,12 +44,14 @@ class Container(NamedTuple):
         if self.original is None or _dump(value) == self.original:
             return False
         load = pickle.loads if self.original.startswith(pickle.PROTO) else marshal.loads
-        return not _is_equal(value, load(self.original))
+        original = load(self.original)
+        # NaN is unequal to itself, and only the older format is independent of reference counts.
+        return not _is_equal(value, original) and _dump(value, version=2) != _dump(original, version=2)
 
 
-def _dump(value: Any) -> bytes | None:
+def _dump(value: Any, version: int = marshal.version) -> bytes | None:
     try:
-        return marshal.dumps(value)  # twice as fast as pickle, but only for built-in types
+        return marshal.dumps(value, version)  # twice as fast as pickle, but only for built-in types
     except ValueError:
         with suppress(Exception):
             return pickle.dumps(value)

@@ -54,7 +54,9 @@ class Team(Base):
     converted: Mapped[Numbers] = mapped_column(Converted, default=Numbers)
 
 
-pytestmark = pytest.mark.parametrize("column", ["plain", "deferred", "array", "text", "pickled", "converted"])
+@pytest.fixture(params=["plain", "deferred", "array", "text", "pickled", "converted"])
+def column(request: pytest.FixtureRequest) -> str:
+    return request.param
 
 
 @pytest.fixture
@@ -174,3 +176,14 @@ def test_a_lost_change_to_a_value_without_a_copy_fails_the_flush(
         getattr(team, column).append(1)
         query(session)
         commit(session, team, column)
+
+
+def test_a_value_that_is_unequal_to_itself_is_no_conflict(cluster: Cluster, engine: Engine, session: Session) -> None:
+    session.add(Team(id=1, pickled=[[float("nan")]]))
+    session.commit()
+    team = session.get_one(Team, 1)
+    part = team.pickled[0]  # a further reference changes what marshal writes
+    store(engine, "pickled", [1])
+    with cluster.lock("team"):
+        query(session)
+    assert team.pickled == [1] and part

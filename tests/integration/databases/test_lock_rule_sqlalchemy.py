@@ -149,16 +149,19 @@ def test_a_second_session_cannot_write_under_a_kept_lock(
 
 @on_postgresql
 @pytest.mark.parametrize("write", ["add", "text"])
+@pytest.mark.parametrize("starts_again", [False, True])
 def test_a_second_session_cannot_write_after_reading_under_a_kept_lock(
-    cluster: coordlib.Cluster, engine: Engine, write: str
+    cluster: coordlib.Cluster, engine: Engine, write: str, starts_again: bool
 ) -> None:
     """A thread pool can run an unrelated job between the block and the commit of another."""
     with Session(engine) as one, Session(engine) as other:
         with cluster.lock("a"):
             one.add(Order(name="first"))
-        with refused("another session"), other.begin(), cluster.lock("a"):
+        with refused("another session"), cluster.lock("a"):
             assert not other.scalars(READ).all()
             one.commit()
+            if starts_again:
+                other.commit()
             WRITES[write](other, Order())
         assert rows(one) == ["first"]
 
