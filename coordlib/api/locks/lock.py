@@ -257,7 +257,7 @@ class LockBase:
             try:
                 is_released = yield from hold.release_gen(wait=wait)
             except BaseException as release_error:
-                self._handle_release_error(hold, release_error, None if error is hold.earlier_error else error)
+                self._handle_release_error(hold, release_error, error)
                 return
             if is_released:
                 return
@@ -276,7 +276,7 @@ class LockBase:
         holds = self._releasable_holds(current_owner())
         if not holds or not holds[0].acquisition.lost:
             raise closed
-        self._handle_release_error(holds[0], closed, None if error is holds[0].earlier_error else error)
+        self._handle_release_error(holds[0], closed, error)
 
     def _is_owned(self) -> bool:
         """Return True if the caller holds the lock. `threading.Condition` calls this too."""
@@ -350,12 +350,11 @@ class LockBase:
         hold.is_block = False
         self._holds.pop(hold, None)
 
-    def _handle_release_error(
-        self, hold: Hold, release_error: BaseException, block_error: BaseException | None
-    ) -> None:
-        """Clean up after a failed release. Raise `release_error`, but only log a CoordError if the block has raised."""
+    def _handle_release_error(self, hold: Hold, release_error: BaseException, error: BaseException | None) -> None:
+        """Clean up after a failed release. Raise `release_error`, unless it would replace the application's `error`."""
         hold.abandon()
-        if block_error is None or not isinstance(release_error, CoordError):
+        is_our_own = self._spec.is_internal and not hold.is_block  # such a caller handles the error itself
+        if error is None or error is hold.earlier_error or is_our_own or not isinstance(release_error, CoordError):
             raise release_error
         log.warning("lock %r: %s", self.name, release_error, extra={"event": "lock.release-failed", "lock": self.name})
 
