@@ -122,7 +122,7 @@ def test_a_transaction_can_take_any_lock_that_its_locks_cover(
     assert is_free(cluster) and not cluster.lock("c").locked()
 
 
-def test_the_tasks_of_a_transaction_exclude_each_other_from_a_covered_name(cluster: coordlib.Cluster) -> None:
+def test_the_tasks_of_a_transaction_exclude_each_other_from_a_covered_name() -> None:
     async def is_busy(name: str) -> bool:
         async with cluster.try_lock(name) as grant:
             return grant is None
@@ -135,7 +135,8 @@ def test_the_tasks_of_a_transaction_exclude_each_other_from_a_covered_name(clust
                 assert await asyncio.gather(is_busy("a"), is_busy("b")) == [True, True]
             assert not await asyncio.create_task(is_busy("b"))
 
-    asyncio.run(main())
+    with coordlib.local() as cluster:
+        asyncio.run(main())
 
 
 @pytest.mark.parametrize(("first", "second"), [("reader", "lock"), ("reader", "multilock"), ("lock", "multilock")])
