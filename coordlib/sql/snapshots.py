@@ -68,7 +68,7 @@ def reads_snapshot(text: str, word: str, dialect: Dialect) -> bool:
         return False
     if word in ("call", "do", "table"):
         return True
-    if word in QUERY_STARTS:
+    if word in QUERY_STARTS or (word == "set" and dialect is Dialect.MARIADB):  # as in SET @total = f()
         lower = text.lower()
         # MySQL's locking reads see the latest rows. PostgreSQL's fail on a changed row, but miss a new one.
         is_current = dialect is Dialect.MARIADB and ("update" in lower or "share" in lower) and _locks_all_tables(lower)

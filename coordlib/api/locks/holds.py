@@ -130,7 +130,8 @@ class Hold:
         if keeper is not None and self.is_open:
             keeper.keep(acquisition)  # inside a transaction, the lock stays held until the transaction has finished
         if open_writers(acquisition) and acquisition.holds == [self] and not acquisition.lost:
-            kept.keep(acquisition, ensure_unit() if self in context_holds() else WorkUnit())  # if it was handed over
+            is_handed_over = self not in context_holds()  # then the transaction is not the caller's
+            kept.keep(acquisition, WorkUnit() if is_handed_over else ensure_unit())
         was_held = acquisition.state != GrantState.LOST  # read this first, because `drop` may change it to RELEASED
         users_left = acquisition.drop(self)
         if users_left is None:

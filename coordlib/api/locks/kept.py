@@ -82,7 +82,7 @@ def keep(lock: Acquisition, unit: WorkUnit) -> None:
             writer.kept.add(lock)
             unit.writers.add(writer)
             lock.retain(kept)
-            lock.pause_ttl()  # the application chose it for the block
+            lock.pause_ttl()  # the ttl was chosen for the block, and not for the transaction
             if not _is_watching.get().is_set():
                 with suppress(RuntimeError):  # the interpreter is exiting
                     DaemonThread(_watch, name="coordlib-kept-locks").start()
@@ -127,7 +127,7 @@ def acquire_gen(request: Acquisition) -> OpGen[list[Acquisition]]:
 
 
 def end(transaction: WatchedTransaction, run: Callable[[Node, OpGen[None]], None] | None = None) -> None:
-    """Release the locks that only a finished transaction needed, and wait for that with `run`, or by blocking."""
+    """Release the locks that were kept for a finished transaction alone, and wait with `run` or by blocking."""
     with mutex.get():
         transaction.forget_all()
         unused = [lock for lock in transaction.kept if not open_writers(lock) and _drop(lock)]

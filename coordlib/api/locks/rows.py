@@ -8,7 +8,7 @@ other transaction, until there has been a fresh read, because the application ma
 
 The adapters in `coordlib.integrations.lock_rule` keep a `WatchedTransaction` for each transaction of an ORM, and report
 its statements and its commit. If the application releases the lock first, `kept` holds it until the transaction ends.
-Databases that take part in one of coordlib's transactions are not watched, because that keeps its locks itself.
+A database is not watched while it takes part in a coordlib transaction, which keeps its locks itself.
 
 The guide to locks lists the main limits of the rule. These are the finer points:
 
@@ -76,7 +76,7 @@ stale_reads: Final[WeakKeyDictionary[Acquisition, str]] = WeakKeyDictionary()
 """The locks whose latest read was stale, each with the error message for a write."""
 
 mutex: Final = PerProcess(threading.RLock)
-"""Orders the giving up of a kept lock with the events that forbid it. It is never held while waiting."""
+"""Keeps a lock from being given up just as a commit or a response begins. It is never held while waiting."""
 
 
 class WorkUnit:
@@ -180,7 +180,7 @@ class WatchedTransaction:
             raise UsageError(problem)
 
     def _check_session(self, lock: Acquisition) -> str:
-        """Return the error message for a write if the lock was kept for other sessions, and reserve it for them."""
+        """If the lock was kept for other sessions, reserve it for them, and return the error message for a write."""
         sessions = _reserved.get(lock) or {writer.session for writer in open_writers(lock) if lock in writer.kept}
         if not sessions or self.session in sessions:
             return ""

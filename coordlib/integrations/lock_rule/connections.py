@@ -88,7 +88,7 @@ class _Transaction(WatchedStatements):
 
 
 def is_awaited() -> bool:
-    """Return True if the caller is a part of an awaited method of an `AsyncSession` or an `AsyncConnection`."""
+    """Return True if the caller runs inside an awaited method of an `AsyncSession` or an `AsyncConnection`."""
     greenlet = sys.modules.get("greenlet")
     return greenlet is not None and type(greenlet.getcurrent()).__module__.startswith("sqlalchemy.")
 

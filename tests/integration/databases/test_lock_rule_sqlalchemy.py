@@ -610,6 +610,15 @@ def test_subqueries_and_stored_functions_read_from_the_snapshot(
             sell(is_checked=True)
 
 
+@pytest.mark.parametrize("engine", ["maria", "mysql"], indirect=True)
+def test_setting_a_variable_can_read_from_the_snapshot(cluster: coordlib.Cluster, engine: Engine) -> None:
+    with engine.connect() as connection:
+        connection.exec_driver_sql(COUNT)
+        with refused("from a snapshot"), cluster.lock("a"):
+            connection.exec_driver_sql(f"SET @seats = ({COUNT})")
+            connection.exec_driver_sql(SELL)
+
+
 @on_servers
 def test_a_stale_read_stops_the_commit_of_a_change_that_is_flushed_after_the_block(
     cluster: coordlib.Cluster, engine: Engine
