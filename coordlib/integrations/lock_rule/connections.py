@@ -174,6 +174,8 @@ def _note_statement(cursor: Any, sql: str, parameters: object, context: Any) -> 
     if real.joined is None:
         real.note_statement(sql, locks, ask)
     else:
+        if first_word(sql) in ("commit", "end"):
+            real.check_commit()
         real.joined.ignore_snapshot_before_request()
         real.joined.note_statement(sql, locks, ask)
         with suppress(UsageError):  # it is raised again if the real transaction commits

@@ -311,6 +311,16 @@ def test_a_tests_transaction_is_exempt_only_if_it_never_commits(
 
 
 @on_postgresql
+def test_a_commit_statement_is_checked_after_a_session_has_joined(cluster: coordlib.Cluster, engine: Engine) -> None:
+    with engine.connect() as connection, connection.begin() as transaction:
+        with cluster.lock("a"), Session(connection, join_transaction_mode="create_savepoint") as session:
+            save(session, "a")
+        with refused("'a' was released before"):
+            connection.exec_driver_sql("COMMIT")
+        transaction.rollback()
+
+
+@on_postgresql
 def test_outside_tests_a_lock_is_kept_for_the_transaction_that_a_session_has_joined(
     cluster: coordlib.Cluster, engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
