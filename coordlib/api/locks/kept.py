@@ -163,8 +163,9 @@ def _watch() -> None:
     while True:
         time.sleep(POLL_SECONDS)
         with mutex.get():
-            for lock in _kept.get().copy():
-                if not open_writers(lock) and _drop(lock):  # as when a session is collected without being closed
+            for lock, kept in _kept.get().copy().items():
+                has_transaction = open_writers(lock) or any(lock in writer.kept for writer in list(kept.unit.writers))
+                if not has_transaction and _drop(lock):  # its session was garbage-collected without being closed
                     lock.abandon()
             if not _kept.get():
                 _is_watching.get().clear()

@@ -227,6 +227,19 @@ def test_a_multilock_uses_the_kept_names_and_requests_the_rest(
     assert not held(cluster)
 
 
+def test_a_kept_name_stays_available_after_its_writes_are_undone(cluster: Cluster, session: Session) -> None:
+    savepoint = session.begin_nested()
+    with cluster.lock("a"):
+        write(session)
+    other = elsewhere(partial(cluster.lock("b", ttl=1).acquire, timeout=60))
+    assert other.result(60)
+    savepoint.rollback()
+    with cluster.multilock(["a", "b"], timeout=60) as grant:  # waits until the ttl of "b" has run out
+        assert not grant.lost and held(cluster) == "ab"
+    session.rollback()
+    assert not held(cluster)
+
+
 def test_a_kept_lock_can_be_read(cluster: Cluster, session: Session) -> None:
     with cluster.rwlock("a").write():
         write(session)
