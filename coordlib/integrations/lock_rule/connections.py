@@ -209,8 +209,6 @@ def _note_error(error: ExceptionContext) -> None:
             transaction.settle(has_written=True)
         else:
             transaction.note_failure(error.statement or "")
-        if transaction.is_ending and error.connection is not None:
-            _note_end(error.connection)
 
 
 def _note_end(connection: Connection) -> None:

@@ -127,10 +127,9 @@ def _wrap_execute(execute: Function) -> Function:
         except Error:
             transaction.note_failure(text_of(sql))
             raise
-        finally:
-            if transaction.is_ending:
-                _note_end(cursor.db)
         transaction.note_result(text_of(sql), cursor.cursor, partial(_ask, cursor.db))
+        if transaction.is_ending:
+            _note_end(cursor.db)
         return result
 
     return watched
