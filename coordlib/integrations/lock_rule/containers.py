@@ -50,11 +50,10 @@ class Container(NamedTuple):
 
 
 def _dump(value: Any, version: int = marshal.version) -> bytes | None:
-    try:
+    with suppress(ValueError):
         return marshal.dumps(value, version)  # twice as fast as pickle, but only for built-in types
-    except ValueError:
-        with suppress(Exception):
-            return pickle.dumps(value)
+    with suppress(Exception):
+        return pickle.dumps(value)
     return None
 
 

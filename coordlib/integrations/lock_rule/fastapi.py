@@ -191,6 +191,5 @@ def _check_held() -> None:
 
 
 def _check_kept(unit: WorkUnit) -> None:
-    for writer in list(unit.writers):
-        if writer.has_writes:
-            writer.check_commit()
+    for writer in [writer for writer in unit.writers if writer.has_writes]:
+        writer.check_commit()

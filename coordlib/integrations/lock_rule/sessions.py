@@ -76,9 +76,6 @@ class _Changes(WatchedTransaction):
         super().forget(lock)
         self._states.pop(lock, None)
 
-    def has_changes_under(self, lock: Acquisition) -> bool:
-        return lock in self._states
-
     def _has_unflushed_changes(self, lock: Acquisition) -> bool:
         session = self._session()
         if session is None:
@@ -167,7 +164,7 @@ def _wrap_autoflush(autoflush: Function) -> Function:
             autoflush(session)
             return
         changes = vars(session).get(_WATCHED)
-        unrelated = [lock for lock in locks if changes is None or not changes.has_changes_under(lock)]
+        unrelated = [lock for lock in locks if changes is None or not changes.may_commit(lock)]
         with connections.ignored_locks.set(unrelated):
             autoflush(session)
 
