@@ -83,7 +83,7 @@ def reads_snapshot(text: str, word: str, dialect: Dialect) -> bool:
 
 
 def _locks_all_tables(text: str) -> bool:
-    """Return True if each SELECT has a locking clause, because one covers neither subqueries nor what OF leaves out."""
+    """Return True if a query locks all its tables. FOR UPDATE does not cover subqueries, or tables that OF omits."""
     *clauses, tail = _LOCKING.split(text)
     outermost, *subqueries = _SUBQUERY.split(text.lstrip("( ")) if text.count("select") > 1 else [text]
     only_wraps = ")" in tail and subqueries and not _reads_table(outermost.rstrip())  # as `count()` does

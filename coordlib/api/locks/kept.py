@@ -32,7 +32,7 @@ from coordlib.system.threads import DaemonThread, may_wait
 __all__ = ["acquire_gen", "end", "keep", "kept_in", "release_all_gen", "waiting_task"]
 
 KEPT_MAX: Final = 1000
-"""The number of locks that one caller's transactions may keep. The whole process has a quota of 4,096."""
+"""The maximum number of locks that one caller may keep. The quota for the whole process is 4,096."""
 
 POLL_SECONDS: Final = 0.1
 
@@ -41,7 +41,7 @@ waiting_task: Final[ContextVar[Owner | None]] = ContextVar("coordlib_waiting_tas
 
 
 class KeptLock:
-    """The user that retains an acquisition for its writers. It belongs to the unit and the owner that released it."""
+    """A lock that the application has released, but that stays held until its database transactions end."""
 
     is_hold: Final = False
     is_block: Final = True
@@ -59,7 +59,7 @@ class KeptLock:
         self._written_moment = -1  # the time in a block does not count as a pause
 
     def check_overdue(self) -> bool:
-        """Note the progress of the writers, and return True if a waiter may have the lock."""
+        """Record any new writes, and return True if the transactions have been idle for too long."""
         node = self.lock.spec.node
         writers = open_writers(self.lock)
         moment = max((writer.written_moment for writer in writers), default=0)
@@ -94,7 +94,7 @@ def kept_in(unit: WorkUnit | None) -> list[KeptLock]:
 
 
 def acquire_gen(request: Acquisition) -> OpGen[list[Acquisition]]:
-    """Return the grants that together have the names of `request`. Those that the caller keeps are not requested."""
+    """Return grants that cover all names of `request`, reusing the caller's kept locks and requesting the rest."""
     spec = request.spec
     # Another task of the same unit waits for the commit, unless the owner's loop is gone, as after `async_to_sync`.
     callers = (waiting_task.get() or current_owner(), threading.current_thread())
@@ -119,7 +119,7 @@ def acquire_gen(request: Acquisition) -> OpGen[list[Acquisition]]:
             yield from request.acquire_gen()
         except LockCancelled:
             for writer in {writer for kept in own for writer in open_writers(kept.lock)}:
-                writer.check_commit()  # raises if the cause is that a lock has been given up
+                writer.check_commit()  # raises if the request was cancelled because a lock was given up
             raise
     for lock in grants:
         lock.reuse_for(request)
@@ -127,7 +127,7 @@ def acquire_gen(request: Acquisition) -> OpGen[list[Acquisition]]:
 
 
 def end(transaction: WatchedTransaction, run: Callable[[Node, OpGen[None]], None] | None = None) -> None:
-    """Release the locks that were kept for a finished transaction alone, and wait with `run` or by blocking."""
+    """Release the kept locks of a finished transaction, unless another needs them. This blocks if `run` is None."""
     with mutex.get():
         transaction.forget_all()
         unused = [lock for lock in transaction.kept if not open_writers(lock) and _drop(lock)]
@@ -181,7 +181,7 @@ def _give_up_if_wanted(kept: KeptLock) -> bool:
     try:
         is_wanted = any(lock.spec.node.run(info_gen(lock.spec._replace(keys=(key,)))).waiters for key in lock.spec.keys)
     except CoordError:
-        return False  # a waiter could not get the lock now either
+        return False  # the cluster is unreachable, so a waiter could not get the lock anyway
     with mutex.get():
         if not is_wanted or not kept.check_overdue() or not _drop(lock):
             return False

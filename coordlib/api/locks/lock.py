@@ -471,8 +471,8 @@ class Lock(LockBase):
 
         Raises:
             NotHolder: The caller does not hold the lock. Nothing was released.
-            LockLost: The lock had already been lost, so another process may have held it in the meantime. This is only
-                logged if the caller is handling an exception that was raised after `acquire()`.
+            LockLost: The lock had already been lost, so another process may have held it in the meantime. If the
+                caller is handling an exception that was raised after `acquire()`, the loss is logged instead.
         """
         error = sys.exception()
         try:

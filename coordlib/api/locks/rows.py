@@ -81,7 +81,7 @@ mutex: Final = PerProcess(threading.RLock)
 
 class WorkUnit:
     """
-    The work in which a lock can be kept and entered again: a web request, or else a `contextvars` context.
+    The scope within which a kept lock can be entered again: a web request, or otherwise a `contextvars` context.
 
     Attributes:
         moment: When the request began, from `moments`, or -1 if that is not known.
@@ -136,7 +136,7 @@ class WatchedTransaction:
     The locks under which one transaction of an ORM has written.
 
     Attributes:
-        session: A number that is equal for the transactions that belong together, such as those of one ORM session.
+        session: An id that related transactions share, such as those of one ORM session.
         refusal: The reason why it can never commit, or "".
         written_moment: When it last wrote, from `moments`.
         kept: The locks that have been kept for it.
@@ -165,7 +165,7 @@ class WatchedTransaction:
         return writer is not None and not _runs_in_background(writer, lock)
 
     def note_write(self, locks: Sequence[Acquisition]) -> None:
-        """Record a write under `locks`, or raise like `refuse_second_session`."""
+        """Record a write under `locks`, unless `refuse_second_session` rejects it."""
         self.written_moment = next(moments)
         new = [lock for lock in locks if lock not in self._written]
         self.refuse_second_session(new)
@@ -174,7 +174,7 @@ class WatchedTransaction:
             _writers.setdefault(lock, WeakSet()).add(self)
 
     def refuse_second_session(self, locks: Sequence[Acquisition]) -> None:
-        """Raise `UsageError` if one of `locks` is being kept for another session, whose writes this one cannot see."""
+        """Raise `UsageError` if one of `locks` is kept for another session, which has uncommitted writes."""
         for problem in filter(None, map(self._check_session, locks)):
             self.refusal = problem
             raise UsageError(problem)
@@ -272,7 +272,7 @@ class WatchedStatements(WatchedTransaction):
             self._snapshot = None
 
     def begin_commit(self, execute: Callable[[str], object] | None = None) -> None:
-        """Raise like `check_commit`, or else keep the locks from being given up while the commit runs."""
+        """Call `check_commit`, and then prevent the locks from being given up while the commit runs."""
         if execute and self._dialect is Dialect.POSTGRESQL and not all(lock.holds for lock in self._written):
             # A deferred constraint can wait for a row that one of the lock's waiters has locked. That deadlock could
             # not be broken during the COMMIT, so check the constraints first.
@@ -283,7 +283,7 @@ class WatchedStatements(WatchedTransaction):
 
     def note_statement(self, text: str, locks: Sequence[Acquisition], ask: Callable[[str], Sequence[object]]) -> None:
         """
-        Record a statement that is about to run under `locks`, or raise like `check_commit` if it must not run.
+        Record a statement that is about to run under `locks`, or raise an error if it must not run.
 
         Args:
             ask: Runs a query in this transaction, and returns its row.

@@ -1,8 +1,8 @@
 """
-Protecting a change inside a *container*, such as the value of a JSON or ARRAY column, from `refreshing`.
+Preserving in-place changes to *containers*, such as JSON and ARRAY values, when an object is refreshed.
 
 SQLAlchemy learns of such a change only from `flag_modified`, which may follow the query that refreshes the object. So
-each container is copied when it is loaded or flushed, even outside locks, and the copy shows who has changed it.
+each container is copied when it is loaded or flushed, even outside locks. The copy shows which side has changed it.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ def find(state: InstanceState[Any], names: Collection[str]) -> dict[str, Contain
 
 
 def merge(state: InstanceState[Any], earlier: dict[str, Container]) -> UsageError | None:
-    """Restore the `earlier` containers that a refresh need not have replaced. Return an error for any conflict."""
+    """Restore each of the `earlier` containers unless the database has changed it. Return an error for a conflict."""
     copies = vars(state).setdefault(_COPIES, {})
     error = None
     for name, old in earlier.items():
@@ -120,7 +120,7 @@ def merge(state: InstanceState[Any], earlier: dict[str, Container]) -> UsageErro
 
 
 def note_flush(session: Session, flush: UOWTransaction) -> None:
-    """Copy the containers that have been written, or fail the flush if it lacks a change to a replaced one."""
+    """Copy the flushed containers. Fail the flush if the application has changed one that a refresh replaced."""
     for state in flush.states:
         names = columns_of(state.mapper)
         if not names:

@@ -105,7 +105,7 @@ def _note_statement(cursor: Any, sql: object) -> _Transaction | None:
 
 
 def _ask(db: Any, query: str) -> Sequence[object]:
-    """Run a statement on the driver's cursor, so that it is neither logged nor counted by `assertNumQueries`."""
+    """Run a statement on the driver's cursor, so that Django's query log and `assertNumQueries` do not see it."""
     db.validate_no_broken_transaction()
     with db.wrap_database_errors, db.connection.cursor() as cursor:
         cursor.execute(query)

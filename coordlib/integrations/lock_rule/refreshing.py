@@ -133,7 +133,7 @@ def _process_and_copy(process: Function, names: list[str], row: Any) -> Any:
 
 
 class _Refresh:
-    """The old objects among the rows of a query. SQLAlchemy calls `invoke` before it returns those rows."""
+    """The old objects that a query is refreshing. SQLAlchemy calls `invoke` before it returns the results."""
 
     def __init__(self, execution: Any) -> None:
         self._execution = execution
@@ -173,7 +173,7 @@ def _load_columns(session: Session, base: Mapper[Any], missing: dict[InstanceSta
         for states in batched(missing, PARAMETERS_MAX // len(base.primary_key), strict=False):
             session.execute(query.where(tuple_(*base.primary_key).in_([state.identity for state in states]))).all()
     for state, names in missing.items():
-        if not state.dict.keys() >= set(names):  # the application may filter all queries, but not this one
+        if not state.dict.keys() >= set(names):  # a global filter may have hidden the row from that query
             session.refresh(state.obj(), names)
 
 

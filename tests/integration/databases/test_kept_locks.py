@@ -269,7 +269,7 @@ def test_a_transaction_keeps_at_most_a_thousand_locks(cluster: Cluster, postgres
     assert len(postgres.rows()) == 1000 and not cluster.admin.locks()
 
 
-# --- the process ------------------------------------------------------------------------------------------
+# --- closing and forking ----------------------------------------------------------------------------------
 
 
 def test_close_waits_for_the_commit(impatient: Cluster, postgres: Postgres, session: Session) -> None:
